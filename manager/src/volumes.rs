@@ -10,6 +10,7 @@ pub(crate) mod per_replica;
 pub(crate) mod redundancy;
 pub(crate) mod replacement;
 pub(crate) mod replicated;
+pub(crate) mod space;
 pub(crate) mod unknown;
 
 use bulkhead_platform::environment::Entropy;

@@ -3,6 +3,7 @@
 //! A pass first advances the instances whose own state calls for it (`lifecycle`, `drain`). Only if none advances
 //! does it choose instances to create or to retire (`rollout`), so those choices always see settled records.
 
+mod disk_space;
 mod drain;
 mod lifecycle;
 mod rollout;
@@ -37,9 +38,11 @@ pub fn plan(cluster: &ClusterSnapshot, now_ms: i64, seed: [u8; 16]) -> PlannerOu
             actions: Vec::new(),
             waiting_for: None,
             wake_at_ms: output.wake_at_ms,
+            lacks_disk_space: false,
         };
         pass.run();
         output.wake_at_ms = pass.wake_at_ms;
+        output.lacks_disk_space |= pass.lacks_disk_space;
         if !pass.actions.is_empty() || pass.group != *group {
             output.steps.push(GroupStep {
                 group: pass.group,
@@ -77,6 +80,7 @@ struct GroupPass<'a> {
     actions: Vec<GroupAction>,
     waiting_for: Option<String>,
     wake_at_ms: Option<i64>,
+    lacks_disk_space: bool,
 }
 
 impl GroupPass<'_> {

@@ -15,6 +15,8 @@ pub struct ClusterSnapshot {
     pub nodes: BTreeMap<Vec<u8>, NodeSnapshot>,
     /// The volumes on the instances' nodes, including nodes that have been removed.
     pub volumes: Vec<VolumeSnapshot>,
+    /// The disk space that new volumes may take, by node id. A worker without an entry has none.
+    pub free_bytes: BTreeMap<Vec<u8>, u64>,
     /// The ids of the worker instances that have not reported their volumes since the cluster state may have gone back in
     /// time. `volumes` may lack some of theirs.
     pub unreported_instances: BTreeSet<Vec<u8>>,
@@ -79,6 +81,10 @@ pub struct VolumeSnapshot {
     pub is_temporary: bool,
     /// Its move, if one is in progress.
     pub pending_move: Option<VolumeMove>,
+    /// The disk space that a copy of it needs.
+    pub copy_bytes: u64,
+    /// Whether its size is unknown. `copy_bytes` is then the size of all data on its node, or the maximum value.
+    pub is_unmeasured: bool,
     /// The workers that cannot hold it, cannot run a service that mounts it, or have no room for the tasks that would move.
     pub unsuitable_nodes: BTreeSet<Vec<u8>>,
     /// Whether the trust level forbids every worker to write a copy of it.

@@ -10,6 +10,8 @@ pub struct PlannerOutput {
     pub steps: Vec<GroupStep>,
     /// When to plan again even if the snapshot does not change, in Unix milliseconds.
     pub wake_at_ms: Option<i64>,
+    /// Whether a move waits for disk space. If the snapshot has no recent numbers, the caller gets them and plans again.
+    pub lacks_disk_space: bool,
 }
 
 /// The changes for one group. The caller commits them atomically, and only if no group and no object that they

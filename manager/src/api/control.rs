@@ -492,7 +492,12 @@ impl Service for ControlService {
     async fn move_volume(&self, request: Request<wire::MoveVolumeRequest>) -> ControlResult<ChangeResponse> {
         let caller = Principal::of(&request)?;
         let start = |state: &_, request: &_| volumes::request_move(state, &caller.access, request);
-        self.change(request, Kind::Volume, start).await
+        let wanted = request.get_ref().clone();
+        let result = self.change(request, Kind::Volume, start).await;
+        if let Err(rejection) = &result {
+            volumes::check_move_would_fit(&self.context, &self.view(&caller), &wanted, rejection).await?;
+        }
+        result
     }
 
     async fn run_backup(&self, request: Request<wire::RunBackupRequest>) -> ControlResult<ChangeResponse> {

@@ -4,6 +4,7 @@
 //! deadlines. While an instance starts or drains, it also polls, to see its tasks and the Raft membership. In a cluster
 //! without groups, it never plans.
 
+mod disk_space;
 mod image_copy;
 mod snapshot;
 mod transaction;
@@ -24,6 +25,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
+use self::disk_space::DiskSpaceCache;
 use self::image_copy::ImageCopier;
 use crate::context::ManagerContext;
 use crate::images::ImageRegistry;
@@ -83,11 +85,12 @@ pub(crate) async fn run(context: Arc<ManagerContext>, registry: ImageRegistry, s
 /// Plans and commits for one term. Returns only if the replica stops.
 async fn lead(context: &ManagerContext, registry: &ImageRegistry, term: u64) {
     let mut copier = ImageCopier::new(registry.clone(), context.replica.member());
+    let mut disks = DiskSpaceCache::default();
     loop {
         let state = context.replica.state();
         let delay = match has_groups(&state) {
             true => {
-                let pass = run_pass(context, term, &state, &mut copier);
+                let pass = run_pass(context, term, &state, &mut copier, &mut disks);
                 Some(pass.instrument(reconcile_span("groups", Some(term))).await)
             }
             false => None,
@@ -103,7 +106,13 @@ async fn lead(context: &ManagerContext, registry: &ImageRegistry, term: u64) {
 }
 
 /// Plans once, and commits at most one step. Returns the time until the next pass.
-async fn run_pass(context: &ManagerContext, term: u64, state: &State, copier: &mut ImageCopier) -> Duration {
+async fn run_pass(
+    context: &ManagerContext,
+    term: u64,
+    state: &State,
+    copier: &mut ImageCopier,
+    disks: &mut DiskSpaceCache,
+) -> Duration {
     let (raft, time) = (context.replica.members(), context.observed_time());
     let now_ms = time.now_ms;
     let Ok(seed) = random(&*context.entropy) else {
@@ -135,7 +144,12 @@ async fn run_pass(context: &ManagerContext, term: u64, state: &State, copier: &m
         Some((instance.id.clone(), time.passes_at(end_ms, max_age_ms)))
     };
     cluster.max_age_reached_at = state.all::<Instance>().filter_map(reached_at).collect();
+    disks.apply(state, &mut cluster);
     let output = bulkhead_groups::plan(&cluster, now_ms, seed);
+    if output.lacks_disk_space && disks.is_empty() {
+        disks.refresh(context, state).await;
+        return Duration::ZERO;
+    }
     for step in &output.steps {
         let is_safe = sole_log.is_none() || confirm_removals(context, state, step, &absent).await;
         if is_safe && execute(context, term, state, &raft, step).await {

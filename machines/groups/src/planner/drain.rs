@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{Availability, Instance, InstancePhase, Role};
 
+use super::disk_space::describe_shortage;
 use super::{GroupPass, REPORT_DELAY_MS};
 use crate::bugs::{PlannerBug, is_injected};
 use crate::goal::{GroupGoal, may_receive_volumes};
@@ -143,7 +144,11 @@ impl<'a> GroupPass<'a> {
 
     /// Returns the best worker for the instance's volumes, which stay together because a task may mount several.
     /// The instances in `batch` leave at the same time. If there is no such worker, returns what the move needs.
-    pub(super) fn destination(&self, instance: &Instance, batch: &[&Instance]) -> Result<&'a [u8], String> {
+    pub(super) fn destination(
+        &mut self,
+        instance: &Instance,
+        batch: &[&Instance],
+    ) -> Result<&'a [u8], String> {
         let cluster = self.goal.cluster;
         let volumes = cluster.volumes_of(instance);
         if self.awaits_report(instance) {
@@ -197,6 +202,12 @@ impl<'a> GroupPass<'a> {
                     .iter()
                     .all(|volume| volume.is_replicated || suits(volume, id))
         });
+        let has_candidates = !candidates.is_empty();
+        candidates.retain(|id| self.has_disk_space(id, &volumes));
+        if has_candidates && candidates.is_empty() {
+            self.lacks_disk_space = true;
+            return Err(describe_shortage(instance, &volumes));
+        }
         let best = candidates.into_iter().min_by_key(|id| {
             let owner = owners.get(id);
             let mut moves = volumes.iter().filter_map(|volume| volume.pending_move.as_ref());

@@ -356,6 +356,58 @@ fn worker_is_not_drained_while_the_trust_level_denies_the_import_of_its_volume()
 }
 
 #[test]
+fn worker_is_not_drained_until_its_volumes_fit_on_another_disk() {
+    for (is_unmeasured, needed, expected) in [(false, 200, "200B of spare"), (true, 100, "data-0 is unknown")]
+    {
+        let mut simulation = cluster(1);
+        let holder = simulation.instances(WORKERS).remove(0);
+        simulation.add_volume(&holder.id);
+        simulation.add_volume(&holder.id);
+        for volume in &mut simulation.cluster.volumes {
+            (volume.copy_bytes, volume.is_unmeasured) = (100, is_unmeasured);
+        }
+        simulation.edit(WORKERS, |spec| spec.template = template(2));
+        simulation.run(50);
+        assert!(plan(&simulation.cluster, simulation.now_ms, [0; 16]).lacks_disk_space);
+        let mut workers = simulation.instances(WORKERS).into_iter();
+        let new = workers.find(|new| new.id != holder.id).expect("a replacement");
+        simulation.cluster.free_bytes.insert(new.id.clone(), needed - 1);
+        simulation.run(50);
+        let reason = &simulation.group(WORKERS).waiting_for;
+        assert!(reason.contains(expected), "{reason}");
+        assert!(simulation.drained.is_empty());
+        simulation.cluster.free_bytes.insert(new.id, needed);
+        converge(&mut simulation);
+    }
+}
+
+#[test]
+fn two_moves_do_not_count_on_the_same_disk_space() {
+    let mut simulation = cluster(3);
+    let workers = simulation.instances(WORKERS);
+    for (index, source) in workers[..2].iter().enumerate() {
+        simulation.add_volume(&source.id);
+        simulation.cluster.volumes[index].copy_bytes = 100;
+        let mut instances = simulation.cluster.instances.iter_mut();
+        let stored = instances
+            .find(|stored| stored.id == source.id)
+            .expect("an instance");
+        stored.set_phase(InstancePhase::Draining);
+        stored.phase_since = simulation.now_ms;
+    }
+    for (free_bytes, expected) in [(99, 0), (199, 1), (200, 2)] {
+        simulation
+            .cluster
+            .free_bytes
+            .insert(workers[2].id.clone(), free_bytes);
+        let steps = plan(&simulation.cluster, simulation.now_ms, [0; 16]).steps;
+        let actions = steps.iter().flat_map(|step| &step.actions);
+        let drains = actions.filter(|action| matches!(action, GroupAction::SetAvailability { .. }));
+        assert_eq!(drains.count(), expected, "{free_bytes}");
+    }
+}
+
+#[test]
 fn worker_is_not_drained_until_its_anonymous_volume_is_named() {
     let mut simulation = cluster(1);
     let holder = simulation.instances(WORKERS).remove(0);

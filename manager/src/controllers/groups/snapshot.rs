@@ -177,9 +177,8 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
             unsuitable_nodes,
             is_import_denied: *requires_definitions
                 && definition_that_allows_writes(state, &volume.name).is_empty(),
-            is_unknown: false,
-            is_replicated: false,
             is_anonymous: unnamed.iter().any(|mount| may_use(mount, &volume.name)),
+            ..VolumeSnapshot::default()
         });
     }
     snapshots.extend(anonymous::all_unrecorded(state).map(|volume| VolumeSnapshot {

@@ -20,10 +20,13 @@ use crate::api::control::check;
 use crate::api::control::object::{describe, find, find_if_named, label};
 use crate::api::control::remove::in_use;
 use crate::backups::restore;
+use crate::context::ManagerContext;
 use crate::controllers::volume_mover;
 use crate::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
 use crate::queries;
+use crate::status_error;
+use crate::volumes::space::DiskReports;
 use crate::volumes::{self, companions, growth, live_tasks, mounting_services, replacement, unknown};
 
 /// Plans the creation of a volume. If no node is given, the volume is bound to the node of the first task
@@ -306,6 +309,40 @@ fn plan_move(
         }
     }
     Ok(plan)
+}
+
+/// Fails if `rejection` would make the user stop services for a move that does not fit. `state` is the caller's view.
+pub(crate) async fn check_move_would_fit(
+    context: &ManagerContext,
+    state: &State,
+    request: &MoveVolumeRequest,
+    rejection: &Status,
+) -> Result<(), Status> {
+    let (Some(Code::InUse), Ok(Some(destination))) = (
+        status_error::code(rejection),
+        find_if_named::<Node>(state, &request.node),
+    ) else {
+        return Ok(());
+    };
+    let copied: Vec<&Volume> = std::iter::once(&request.selector)
+        .chain(request.others.iter().map(|other| &other.selector))
+        .filter_map(|selector| find::<Volume>(state, selector).ok())
+        .filter(|volume| volume.replication.is_none() && volume.node_id != destination.id)
+        .collect();
+    let mut node_ids = Vec::from_iter(copied.iter().map(|volume| volume.node_id.clone()));
+    node_ids.push(destination.id.clone());
+    node_ids.dedup();
+    let reports = DiskReports::collect(context, node_ids).await;
+    if reports.lacks_space(&destination.id, &copied) {
+        return Err(Code::VolumeNotMoved.to_status(
+            format!(
+                "node {} has too little free disk space for the move",
+                destination.name
+            ),
+            "leave the services running; free space on that node, or choose another one",
+        ));
+    }
+    Ok(())
 }
 
 fn too_many_volumes() -> Status {
