@@ -159,7 +159,7 @@ fn natural_sort_key(name: &str) -> Vec<(String, u64)> {
 }
 
 /// Returns whether an object matches a filter: IDs by prefix, names by substring, labels by key or pair,
-/// other fields exactly.
+/// a role by any of the object's roles, other fields exactly.
 fn matches_filter(json: &Value, key: &str, value: &str) -> bool {
     let text = |v: &Value| match v {
         Value::String(text) => text.clone(),
@@ -172,6 +172,10 @@ fn matches_filter(json: &Value, key: &str, value: &str) -> bool {
         "label" => match value.split_once('=') {
             Some((name, wanted)) => json["labels"].get(name).is_some_and(|v| text(v) == wanted),
             None => json["labels"].get(value).is_some(),
+        },
+        "role" => match json["roles"].as_array() {
+            Some(roles) => roles.iter().any(|role| text(role) == value),
+            None => text(&json["role"]) == value,
         },
         _ => text(&json[key]) == value,
     }
@@ -343,6 +347,16 @@ mod tests {
             assert_eq!(render(filters, quiet).as_deref(), Ok(want), "{filters:?}");
         }
         assert_eq!(render(&["colour=red"], quiet), Err(Code::BadField));
+    }
+
+    #[test]
+    fn role_filter_matches_each_role_of_a_machine() {
+        let both = serde_json::json!({ "role": "manager", "roles": ["manager", "worker"] });
+        let joining = serde_json::json!({ "role": "worker" });
+        for (row, expected) in [(both, [true, true, false]), (joining, [false, true, false])] {
+            let matched = ["manager", "worker", "standby"].map(|role| matches_filter(&row, "role", role));
+            assert_eq!(matched, expected, "{row}");
+        }
     }
 
     #[test]
