@@ -134,6 +134,18 @@ scenario_encryption() {
     mv "$guest/encrypted.img" "$guest/disk.img"
     tpm=own boot
     check "the machine unlocks its data by itself" has_data
+    verify "it has used the Secure Boot state" console_has 'init: mounted .*encrypted with the TPM'
+    power_off
+
+    update_dbx
+    tpm=own boot
+    check "the machine keeps its data after an update of dbx" has_data
+    check "doctor reports the update" doctor_has 'data_disk.*Secure Boot has changed'
+}
+
+# Changes the first digest in dbx, which follows the variable's name, the header of the list and the owner's GUID.
+update_dbx() {
+    perl -0777 -pi -e 's/(d\0b\0x\0\0\0.{44}).{7}/$1revoked/gs or die "the firmware has no dbx"' "$guest/vars.fd"
 }
 
 # Release 0.1.0 formats a whole disk, and ignores the TPM.

@@ -19,7 +19,7 @@ use bulkhead_os_protocol::system::MKE2FS_PATH;
 
 use self::boot_disk::BootDisk;
 use self::selection::DataLocation;
-use self::tpm::Tpm;
+use self::tpm::{BootPolicy, Tpm};
 use super::disks::{self, DiskContent};
 use super::{mounts, wait_for_device};
 use crate::checks::{check, identify_image};
@@ -54,8 +54,8 @@ pub(crate) enum DataDiskError {
     #[error("the data disk {0} is encrypted, but this machine has no TPM; attach the TPM that it had")]
     NoTpm(String),
     #[error(
-        "the TPM does not unlock the data disk {0}, which is unchanged; restore the TPM, the Secure Boot settings and the \
-         signing certificate of the first boot, or replace the machine"
+        "the TPM does not unlock the data disk {0}, which is unchanged; restore the TPM, and either the image and \
+         the devices of the last successful boot or the Secure Boot settings of the first one, or replace the machine"
     )]
     WrongKey(String),
     #[error(
@@ -70,7 +70,7 @@ pub(super) fn mount(context: &InitContext) -> Result<bool, InitError> {
     let tpm = Tpm::open().context("open the TPM that the firmware reports")?;
     let device = prepare_device(log)?;
     let content = File::open(&device).and_then(|file| disks::probe(&file));
-    let file_system = match (content.context(format!("read {device}"))?, &tpm) {
+    let (file_system, policy) = match (content.context(format!("read {device}"))?, &tpm) {
         (DiskContent::Blank, _) => {
             log.info(format!("formatting the blank disk {device}"));
             format(&device, tpm.as_ref())?
@@ -79,20 +79,27 @@ pub(super) fn mount(context: &InitContext) -> Result<bool, InitError> {
             log.info(format!("formatting {device} again after an interruption"));
             format(&device, tpm.as_ref())?
         }
-        (DiskContent::Encrypted, Some(tpm)) => encryption::unlock(&device, tpm)?,
+        (DiskContent::Encrypted, Some(tpm)) => {
+            let (plaintext, policy) = encryption::unlock(&device, tpm)?;
+            (plaintext, Some(policy))
+        }
         (DiskContent::Encrypted, None) => return Err(DataDiskError::NoTpm(device).into()),
         (DiskContent::BulkheadData, Some(tpm)) if tpm.requires_encryption().context("query the TPM")? => {
             return Err(DataDiskError::Downgrade(device).into());
         }
-        (DiskContent::BulkheadData, _) => device.clone(),
+        (DiskContent::BulkheadData, _) => (device.clone(), None),
         (DiskContent::NoCloud { .. } | DiskContent::Unknown, _) => {
             return Err(DataDiskError::ForeignData(device).into());
         }
     };
-    let (state, passed) = match (file_system != device, &tpm) {
-        (true, _) => ("encrypted with the TPM", true),
-        (false, None) => ("not encrypted: no TPM", true),
-        (false, Some(_)) => ("not encrypted: replace the machine to use its TPM", false),
+    let (state, passed) = match (policy, &tpm) {
+        (Some(BootPolicy::SecureBoot), _) => ("encrypted with the TPM", true),
+        (Some(BootPolicy::Image), _) => (
+            "Secure Boot has changed, so only this image unlocks it: replace the machine",
+            false,
+        ),
+        (None, None) => ("not encrypted: no TPM", true),
+        (None, Some(_)) => ("not encrypted: replace the machine to use its TPM", false),
     };
     if let Some(tpm) = tpm {
         tpm.lock().context("lock the TPM's key")?;
@@ -102,7 +109,7 @@ pub(super) fn mount(context: &InitContext) -> Result<bool, InitError> {
         .checks
         .set(check("data_disk", "encrypted if there is a TPM", state, passed));
     log.info(format!("mounted the data disk {device} ({state})"));
-    Ok(file_system != device)
+    Ok(policy.is_some())
 }
 
 /// Returns the disk or the partition for the data, and records that choice on the boot disk.
@@ -143,8 +150,8 @@ fn prepare_device(log: &MachineLog) -> Result<String, InitError> {
     }
 }
 
-/// Formats a device, and returns the device of the file system.
-fn format(device: &str, tpm: Option<&Tpm>) -> Result<String, InitError> {
+/// Formats a device, and returns the device of the file system and the policy that has unlocked it.
+fn format(device: &str, tpm: Option<&Tpm>) -> Result<(String, Option<BootPolicy>), InitError> {
     let action = format!("format {device}");
     let file = File::options()
         .read(true)
@@ -152,15 +159,18 @@ fn format(device: &str, tpm: Option<&Tpm>) -> Result<String, InitError> {
         .open(device)
         .context(&action)?;
     let mut size_bytes = disks::begin_formatting(&file).context(&action)?;
-    let mut target = device.to_owned();
-    if let Some(tpm) = tpm {
-        encryption::write_header(&file, tpm).context(format!("encrypt {device}"))?;
-        target = encryption::unlock(device, tpm)?;
-        size_bytes -= encryption::HEADER_BYTES;
-    }
+    let (target, policy) = match tpm {
+        Some(tpm) => {
+            encryption::write_header(&file, tpm).context(format!("encrypt {device}"))?;
+            size_bytes -= encryption::HEADER_BYTES;
+            let (plaintext, policy) = encryption::unlock(device, tpm)?;
+            (plaintext, Some(policy))
+        }
+        None => (device.to_owned(), None),
+    };
     create_file_system(&target, size_bytes).context(format!("{action} with {MKE2FS_PATH}"))?;
     disks::finish_formatting(&file).context(action)?;
-    Ok(target)
+    Ok((target, policy))
 }
 
 fn create_file_system(device: &str, size_bytes: u64) -> io::Result<()> {

@@ -1,7 +1,7 @@
 //! The few commands that init sends to a TPM 2.0 ("TPM 2.0 Library", parts 2 and 3).
 //!
 //! The TPM derives a primary key from its owner's seed and from the key's template. The template has a policy for the current
-//! value of PCR 7. Another Secure Boot state therefore gives another key, and cannot use this one.
+//! values of some PCRs. A boot with other values therefore gives another key, and cannot use this one.
 //! A change to the template makes all existing disks unreadable.
 
 use std::fs::File;
@@ -21,6 +21,14 @@ const DIGEST_BYTES: usize = 32;
 
 /// The PCR with the state of Secure Boot, its keys, and the certificate that has verified the image.
 const SECURE_BOOT_PCR: u32 = 7;
+/// The PCR with the digests of the drivers that the firmware has loaded from cards and disks.
+const DRIVERS_PCR: u32 = 2;
+/// The PCR with the digests of the EFI applications that have run, including the unified kernel image.
+const APPLICATIONS_PCR: u32 = 4;
+/// The PCR in which the kernel measures its initramfs.
+const INITRAMFS_PCR: u32 = 9;
+/// The PCR in which the EFI stub measures a command line from outside the image, which it accepts without Secure Boot.
+const COMMAND_LINE_PCR: u32 = 12;
 /// The NV index, in the owner's range, whose existence records that the machine has encrypted a disk.
 const ENCRYPTION_INDEX: u32 = 0x01B0_1C4D;
 /// `ownerWrite | ownerRead`.
@@ -49,12 +57,31 @@ enum TpmCommand {
     NvDefineSpace = 0x12A,
     CreatePrimary = 0x131,
     Hmac = 0x155,
+    FlushContext = 0x165,
     NvReadPublic = 0x169,
     StartAuthSession = 0x176,
     PcrRead = 0x17E,
     PolicyPcr = 0x17F,
     PcrExtend = 0x182,
     PolicyGetDigest = 0x189,
+}
+
+/// The property of a boot on which a key depends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BootPolicy {
+    /// The Secure Boot state, whatever the image.
+    SecureBoot,
+    /// All code that has run after the firmware, whatever the Secure Boot state.
+    Image,
+}
+
+impl BootPolicy {
+    fn pcrs(self) -> &'static [u32] {
+        match self {
+            Self::SecureBoot => &[SECURE_BOOT_PCR],
+            Self::Image => &[DRIVERS_PCR, APPLICATIONS_PCR, INITRAMFS_PCR, COMMAND_LINE_PCR],
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -71,13 +98,13 @@ impl Tpm {
         }
     }
 
-    /// Returns the HMAC of `salt` under the key for this TPM and this Secure Boot state.
-    pub(super) fn derive_secret(&self, salt: &[u8]) -> io::Result<Zeroizing<Vec<u8>>> {
-        let session = self.start_policy_session()?;
-        let policy = self.call(TpmCommand::PolicyGetDigest, fields().u32(session), None, fields())?;
+    /// Returns the HMAC of `salt` under the key for this TPM and the current values of the PCRs of `policy`.
+    pub(super) fn derive_secret(&self, policy: BootPolicy, salt: &[u8]) -> io::Result<Zeroizing<Vec<u8>>> {
+        let session = self.start_policy_session(policy)?;
+        let digest = self.call(TpmCommand::PolicyGetDigest, fields().u32(session), None, fields())?;
         let template = fields().u16(ALG_KEYEDHASH).u16(ALG_SHA256).u32(KEY_ATTRIBUTES);
         let template = template
-            .sized(read_digest(&policy, 0)?)
+            .sized(read_digest(&digest, 0)?)
             .u16(ALG_HMAC)
             .u16(ALG_SHA256)
             .sized(b"bulkhead-data");
@@ -95,30 +122,29 @@ impl Tpm {
             parameters,
         )?;
 
-        let key = fields().u32(read_u32(&created, 0)?);
+        let key = read_u32(&created, 0)?;
         let response = self.call(
             TpmCommand::Hmac,
-            key,
+            fields().u32(key),
             Some(session),
             fields().sized(salt).u16(ALG_SHA256),
         )?;
+        // The resource manager has room for only three keys.
+        self.call(TpmCommand::FlushContext, fields(), None, fields().u32(key))?;
         // The response of a command with a session starts with the size of its parameters.
         Ok(Zeroizing::new(read_digest(&response, size_of::<u32>())?.to_vec()))
     }
 
-    /// Changes the PCR, so that nothing can derive a secret until the next boot.
+    /// Changes a PCR of each policy, so that nothing can derive a secret until the next boot.
     pub(super) fn lock(self) -> io::Result<()> {
-        let digests = fields()
-            .u32(1)
-            .u16(ALG_SHA256)
-            .bytes(&Sha256::digest("bulkhead locked"));
-        self.call(
-            TpmCommand::PcrExtend,
-            fields().u32(SECURE_BOOT_PCR),
-            Some(RS_PW),
-            digests,
-        )
-        .map(drop)
+        for pcr in [SECURE_BOOT_PCR, APPLICATIONS_PCR] {
+            let digests = fields()
+                .u32(1)
+                .u16(ALG_SHA256)
+                .bytes(&Sha256::digest("bulkhead locked"));
+            self.call(TpmCommand::PcrExtend, fields().u32(pcr), Some(RS_PW), digests)?;
+        }
+        Ok(())
     }
 
     /// Returns whether [`Self::require_encryption`] has been called since the TPM was cleared.
@@ -156,10 +182,15 @@ impl Tpm {
         .map(drop)
     }
 
-    /// Returns a session that satisfies the policy for the PCR's current value, for one command.
-    fn start_policy_session(&self) -> io::Result<u32> {
-        let bitmap = [1 << SECURE_BOOT_PCR, 0, 0];
-        let selection = fields().u32(1).u16(ALG_SHA256).bytes(&[3]).bytes(&bitmap).0;
+    /// Returns a session that satisfies the policy for the PCRs' current values, for one command.
+    fn start_policy_session(&self, policy: BootPolicy) -> io::Result<u32> {
+        let bitmap: u32 = policy.pcrs().iter().map(|&pcr| 1u32 << pcr).sum();
+        let selection = fields()
+            .u32(1)
+            .u16(ALG_SHA256)
+            .bytes(&[3])
+            .bytes(&bitmap.to_le_bytes()[..3])
+            .0;
         // A policy would ignore a PCR that does not exist. The response has a counter, and then the PCRs that do.
         let values = self.call(TpmCommand::PcrRead, fields(), None, fields().bytes(&selection))?;
         if !values
