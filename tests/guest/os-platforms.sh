@@ -138,9 +138,24 @@ scenario_encryption() {
     power_off
 
     update_dbx
-    tpm=own boot
+    tpm=own boot_with_foreign_token
     check "the machine keeps its data after an update of dbx" has_data
     check "doctor reports the update" doctor_has 'data_disk.*Secure Boot has changed'
+}
+
+# Cuts the worker off from its manager until it has rejected the token of another one.
+boot_with_foreign_token() {
+    local socket=$guest/manager/manager.sock
+    bulkhead-manager --data "$guest/manager" >"$guest/manager.log" 2>&1 &
+    local manager=$!
+    eventually "the other manager listens" test -S "$socket"
+    XDG_CONFIG_HOME=$guest/config quietly bulkhead init --socket "$socket" --listen "$subnet.1:7443"
+    bulkhead --socket "$socket" cluster join-token create --role worker --ttl 1h -q | user_data worker >"$guest/seed/user-data"
+    echo 0 >/proc/sys/net/ipv4/ip_forward
+    boot
+    check "the worker rejects a root CA without a history" console_has 'no manager has proved that its root CA descends'
+    echo 1 >/proc/sys/net/ipv4/ip_forward
+    stop $manager
 }
 
 # Changes the first digest in dbx, which follows the variable's name, the header of the list and the owner's GUID.

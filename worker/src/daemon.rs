@@ -452,6 +452,10 @@ impl ClusterJoiner<'_> {
         steps: Option<ProgressSender>,
     ) -> Result<JoinOutcome, Status> {
         let key_path = self.node.config.key_file();
+        if self.node.config.require_successor {
+            let bundle = self.unusable_key.map(|key| &key.membership.bundle);
+            rejoin::require_successor(bundle, &key_path, &options.join_token, &options.addresses).await?;
+        }
         let mut must_confirm = None;
         if let Some(key) = self.unusable_key
             && Box::pin(rejoin::needs_confirmation(&key.membership, &key_path, &options)).await?

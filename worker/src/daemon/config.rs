@@ -42,6 +42,9 @@ pub struct WorkerConfig {
     /// File with a join token with which a member rejoins if it finds no manager that accepts it; set by bulkhead-init
     #[arg(long, value_name = "FILE")]
     pub rejoin_token_file: Option<PathBuf>,
+    /// Accept only a join token whose root CA descends from one that this worker has trusted; set by bulkhead-init
+    #[arg(long)]
+    pub require_successor: bool,
     /// File with the host keys, with which the worker encrypts its key file; set by the launcher
     #[arg(long, value_name = "FILE")]
     pub host_key_file: Option<PathBuf>,

@@ -11,10 +11,11 @@ use crate::daemon::local_api::{self, ClusterMembershipState, ProgressSender};
 use crate::daemon::member::JoinedWorker;
 use crate::daemon::{CleanupError, PROGRESS_QUEUE_CAPACITY, WorkerError, stop_serving};
 use crate::session::ManagerConnection;
+use bulkhead_identity::TrustBundle;
 use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions, JoinOutcome};
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTrustPin};
 use bulkhead_identity::enrollment::reenroll::{RejoiningDaemon, rejoin_hint};
-use bulkhead_identity::enrollment::rejoin::{RejoinError, check_token, confirm, is_denied};
+use bulkhead_identity::enrollment::rejoin::{RejoinError, check_token, confirm, is_denied, is_successor};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::{Request, TaskSignal};
 use bulkhead_platform::error::error_chain;
@@ -90,7 +91,11 @@ pub(super) async fn enroll(
     };
     let addresses = addresses_of(&join_token, &request.addresses);
     let (current, clock) = (member.key_store.identity.current(), member.node.clock.as_ref());
-    let former = read_former_roots(&member.node.config.key_file())?;
+    let key_path = member.node.config.key_file();
+    if member.node.config.require_successor {
+        require_successor(Some(&current.bundle), &key_path, &join_token, &addresses).await?;
+    }
+    let former = read_former_roots(&key_path)?;
     let known = member.key_store.managers();
     let checked = check_token(&current.bundle, &current.chain, &former, &join_token, &addresses).await;
     let may_be_old = matches!(
@@ -139,6 +144,28 @@ pub(super) async fn enroll(
         }
         Err(error) => Err(rejection(error.code(), error.to_string(), &error.hint())),
     }
+}
+
+/// Rejects a token unless its root CA descends from one that this worker has trusted. `bundle` is from its key file, if it has one.
+///
+/// The token of an encrypted machine comes from its unsigned configuration, whose author must not get the volumes.
+pub(super) async fn require_successor(
+    bundle: Option<&TrustBundle>,
+    key_path: &Path,
+    token: &JoinToken,
+    addresses: &[String],
+) -> Result<(), Status> {
+    let (former, addresses) = (read_former_roots(key_path)?, addresses_of(token, addresses));
+    if let Some(bundle) = bundle
+        && Box::pin(is_successor(bundle, &former, token, &addresses)).await
+    {
+        return Ok(());
+    }
+    let message = "this worker has not used the token: no manager has proved that its root CA descends from one that \
+        the worker has trusted";
+    let hint = "check that the managers are reachable; if the cluster has replaced its root CA without a cross-certificate, \
+        replace this machine and restore its volumes from their backups";
+    Err(rejection(Code::AlreadyMember, message.to_owned(), hint))
 }
 
 /// Returns whether a worker that cannot use the key file at `key_path` needs [`confirm_join`] after a join with `options`.

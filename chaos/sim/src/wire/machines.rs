@@ -202,6 +202,7 @@ impl SimDaemonMachine {
             manager: None,
             token_file: (!managers.is_empty()).then(|| self.directory.join(JOIN_TOKEN)),
             rejoin_token_file: None,
+            require_successor: false,
             name: Some(self.name.clone()),
             host_key_file: None,
             send_logs: None,

@@ -12,7 +12,9 @@ use bulkhead_proto::Role;
 use bulkhead_proto::limits::MAX_MESSAGE_BYTES;
 use bulkhead_proto::wire::authentication_client::AuthenticationClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
-use bulkhead_proto::wire::{GetRootHistoryRequest, GetRootRequest, ReenrollRequest, RenewRequest};
+use bulkhead_proto::wire::{
+    GetRootHistoryRequest, GetRootRequest, ReenrollRequest, RenewRequest, RootHistory,
+};
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
@@ -156,6 +158,12 @@ pub(crate) async fn fetch_current_roots(
     pinned: &TrustBundle,
     address: &str,
 ) -> Result<TrustBundle, CertificateRenewalError> {
+    let history = Box::pin(fetch_root_history(address)).await?;
+    verify_roots(pinned, &history).ok_or(CertificateRenewalError::UntrustedRoot)
+}
+
+/// Fetches the history of the root CAs over an unverified connection.
+pub(super) async fn fetch_root_history(address: &str) -> Result<RootHistory, DialError> {
     let channel = tls::unverified_channel(address, dial::connect_tcp(address).await?).await?;
     let mut client = AuthenticationClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let history = client.get_root_history(GetRootHistoryRequest {}).await;
@@ -164,7 +172,7 @@ pub(crate) async fn fetch_current_roots(
         address: address.to_owned(),
         source: Box::new(status),
     })?;
-    verify_roots(pinned, history.get_ref()).ok_or(CertificateRenewalError::UntrustedRoot)
+    Ok(history.into_inner())
 }
 
 /// The daemon for which [`rejoin_hint`] returns a command.

@@ -15,13 +15,16 @@ use std::time::Duration;
 
 use bulkhead_platform::net::dial::{self, DialError};
 use bulkhead_proto::KeyId;
-use bulkhead_proto::wire::ManagerAddress;
+use bulkhead_proto::limits::MAX_PREVIOUS_ROOTS;
+use bulkhead_proto::wire::{ManagerAddress, RootHistory};
 
 use super::join::MAX_JOIN_ADDRESSES;
 use super::join_token::JoinToken;
+use super::reenroll::fetch_root_history;
 use crate::peers::manager_discovery::{
     DiscoveryError, ManagerDiscoveryQuorum, ManagerDiscoveryResponses, query_managers, select_trusted,
 };
+use crate::x509::root_history::verify_roots;
 use crate::{Credentials, PinnedKeys, TrustBundle, tls};
 
 /// Number of times that [`confirm`] asks again, because a follower may not have applied the join yet.
@@ -81,6 +84,27 @@ pub async fn check_token(
     Err(last)
 }
 
+/// Returns whether a server at one of `addresses` proves that the root CA of `token` is, or descends from, one that the node has
+/// trusted. Anybody can create a root CA with the cluster's id, but this proof needs a key of the cluster. Sends no part of the token.
+pub async fn is_successor(
+    bundle: &TrustBundle,
+    former_roots: &[KeyId],
+    token: &JoinToken,
+    addresses: &[String],
+) -> bool {
+    for address in addresses.iter().take(MAX_JOIN_ADDRESSES) {
+        if let Ok(retired) = Box::pin(fetch_retired_roots(address)).await
+            && let Ok(history) = Box::pin(fetch_root_history(address)).await
+            && find_successors(bundle, former_roots, &retired, &history)
+                .iter()
+                .any(|root| token.matches_root(root))
+        {
+            return true;
+        }
+    }
+    false
+}
+
 /// Returns whether a majority of the managers in `known` denies the node's `current` key.
 pub async fn is_denied(current: &Credentials, known: &[ManagerAddress]) -> bool {
     query_known(current, known).await.denials > known.len() / 2
@@ -122,6 +146,30 @@ async fn fetch_root(token: &JoinToken, address: &str) -> Result<TrustBundle, Dia
     let stream = dial::connect_tcp(address).await?;
     let (named, _) = tls::fetch_roots(address, stream, |root| token.matches_root(root)).await?;
     Ok(named)
+}
+
+async fn fetch_retired_roots(address: &str) -> Result<Vec<Vec<u8>>, DialError> {
+    let stream = dial::connect_tcp(address).await?;
+    Ok(tls::get_root_unverified(address, stream).await?.previous_roots)
+}
+
+/// Returns the root CAs in `history` that descend from `bundle` or from `former_roots`. The node has only the key ids of the
+/// latter, so their certificates come from the server, in `retired`.
+fn find_successors(
+    bundle: &TrustBundle,
+    former_roots: &[KeyId],
+    retired: &[Vec<u8>],
+    history: &RootHistory,
+) -> Vec<Vec<u8>> {
+    retired
+        .iter()
+        .take(MAX_PREVIOUS_ROOTS)
+        .filter_map(|der| TrustBundle::from_ders(vec![der.clone()]).ok())
+        .filter(|old| former_roots.contains(&old.roots()[0].key_id()))
+        .chain([bundle.clone()])
+        .filter_map(|trusted| verify_roots(&trusted, history))
+        .flat_map(|verified| verified.ders())
+        .collect()
 }
 
 fn check_root(
@@ -178,5 +226,27 @@ mod tests {
         }
         let foreign = created(ClusterId::from_bytes([8; 16]), now);
         assert!(matches!(check(&foreign), Err(RejoinError::OtherCluster)));
+    }
+
+    #[test]
+    fn root_with_the_id_of_the_cluster_is_a_successor_only_if_a_trusted_root_has_signed_it() {
+        let bundle = crate::testing::bundle;
+        let [own, former, attacker, new] =
+            [(); 4].map(|()| CertificateAuthority::generate(CLUSTER, now_ms()).expect("a root"));
+        let former_roots = [bundle(&former).roots()[0].key_id()];
+        let retired = [&former, &attacker].map(|root| root.root_der().to_vec());
+        for (case, signer, expected) in [
+            ("replaced managers", &own, 1),
+            ("a restore from before a rotation", &former, 1),
+            ("another history", &attacker, 0),
+        ] {
+            let cross = signer.cross_sign(&bundle(&new).roots()[0], now_ms());
+            let history = RootHistory {
+                roots: bundle(&new).ders(),
+                cross_certificates: vec![cross.expect("signed")],
+            };
+            let found = find_successors(&bundle(&own), &former_roots, &retired, &history);
+            assert_eq!(found.len(), expected, "{case}");
+        }
     }
 }

@@ -105,6 +105,7 @@ fn supervise(context: &InitContext) -> Result<(), InitError> {
     let config = load_config(&arguments.config, &arguments.data)?;
     let executable = std::env::current_exe().context("find the binary of init")?;
     let paths = MachinePaths {
+        is_encrypted: false,
         binaries: if arguments.is_systemd_unit {
             BINARY_DIRECTORY.into()
         } else {

@@ -36,6 +36,8 @@ pub(crate) struct MachinePaths {
     pub binaries: PathBuf,
     /// Survives a reboot.
     pub data: PathBuf,
+    /// Whether init has unlocked `data`, which the author of the configuration must then not be able to read.
+    pub is_encrypted: bool,
     /// Holds the control socket and the join token, and should be a tmpfs.
     pub run: PathBuf,
 }
@@ -137,14 +139,11 @@ impl NodeDaemons {
         self.paths.data.join(kind.name())
     }
 
-    /// Returns the key file of the daemon that joins last.
-    fn key_file(&self) -> PathBuf {
-        match self.role {
-            MachineRole::Manager => self.data_directory(DaemonKind::Manager).join("keys"),
-            MachineRole::Worker | MachineRole::Both => {
-                self.data_directory(DaemonKind::Worker).join("worker/node.key")
-            }
-        }
+    fn key_file(&self, kind: DaemonKind) -> PathBuf {
+        self.data_directory(kind).join(match kind {
+            DaemonKind::Manager => "keys",
+            DaemonKind::Worker => "worker/node.key",
+        })
     }
 
     /// Creates the daemon's directories. Unless the machine has entered a cluster before, writes the file with which it does so.
@@ -190,7 +189,7 @@ impl NodeDaemons {
     fn offer_rejoin(&self, enrollment: &Enrollment) -> Result<(), InitError> {
         match (self.role, enrollment) {
             (MachineRole::Worker, Enrollment::JoinToken(token))
-                if !token.is_empty() && self.key_file().exists() =>
+                if !token.is_empty() && self.key_file(DaemonKind::Worker).exists() =>
             {
                 let path = self.paths.rejoin_token_file();
                 self.create_secret_file(&path)
@@ -209,7 +208,13 @@ impl NodeDaemons {
         let marker = self.paths.enrolled_marker();
         // Whoever can damage an encrypted disk must not make its machine join another cluster.
         let exists = |path: &Path| path.try_exists().context(format!("find {}", path.display()));
-        if !exists(&marker)? && !exists(&self.key_file())? {
+        // The key of either daemon counts, so that a configuration with another role does not make the machine new.
+        let has_key = exists(&self.key_file(DaemonKind::Worker))?
+            || match self.role {
+                MachineRole::Manager | MachineRole::Worker => exists(&self.key_file(DaemonKind::Manager))?,
+                MachineRole::Both => false, // the worker has yet to get its token from the manager
+            };
+        if !exists(&marker)? && !has_key {
             return Ok(false);
         }
         self.remove_enrollment_files()?;
@@ -334,6 +339,9 @@ impl NodeDaemons {
                     .arg(self.paths.in_image(ALLOWLIST_PATH));
                 command.args(["--worker-uid", &WORKER_UID.to_string(), "--"]);
                 command.args(address.map(|address| format!("--advertise={address}")));
+                if self.paths.is_encrypted && self.paths.rejoin_token_file().exists() {
+                    command.arg("--require-successor");
+                }
             }
         }
         command.args(self.optional_flags(kind));
@@ -425,20 +433,59 @@ pub(crate) fn remove_if_present(path: &Path) -> Result<(), InitError> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn machine_with_an_unreadable_marker_does_not_count_as_new() {
-        let scratch = tempfile::tempdir().expect("create a directory");
-        let daemons = NodeDaemons {
+    fn daemons_in(directory: &Path, role: MachineRole) -> NodeDaemons {
+        NodeDaemons {
             name: "one".to_owned(),
-            role: MachineRole::Manager,
+            role,
             settings: DaemonSettings::default(),
             wildcard: std::net::Ipv4Addr::UNSPECIFIED.into(),
             paths: MachinePaths {
                 binaries: BINARY_DIRECTORY.into(),
-                data: scratch.path().to_owned(),
-                run: scratch.path().join("run"),
+                data: directory.to_owned(),
+                is_encrypted: true,
+                run: directory.join("run"),
             },
+        }
+    }
+
+    fn create_file(path: &Path) {
+        fs::create_dir_all(path.parent().expect("a parent")).expect("create a directory");
+        fs::write(path, "").expect("write");
+    }
+
+    #[test]
+    fn only_a_rejoin_of_an_encrypted_worker_requires_a_successor() {
+        let scratch = tempfile::tempdir().expect("create a directory");
+        let mut daemons = daemons_in(scratch.path(), MachineRole::Worker);
+        let is_required = |daemons: &NodeDaemons| {
+            let command = daemons.command(DaemonKind::Worker, None);
+            command.get_args().any(|flag| flag == "--require-successor")
         };
+        assert!(!is_required(&daemons));
+        create_file(&daemons.paths.rejoin_token_file());
+        assert!(is_required(&daemons));
+        daemons.paths.is_encrypted = false;
+        assert!(!is_required(&daemons));
+    }
+
+    #[test]
+    fn machine_with_the_key_of_another_role_does_not_count_as_new() {
+        for (joined, role) in [
+            (DaemonKind::Manager, MachineRole::Worker),
+            (DaemonKind::Worker, MachineRole::Manager),
+            (DaemonKind::Worker, MachineRole::Both),
+        ] {
+            let scratch = tempfile::tempdir().expect("create a directory");
+            let daemons = daemons_in(scratch.path(), role);
+            create_file(&daemons.key_file(joined));
+            assert!(daemons.complete_enrollment().expect("readable"), "{role:?}");
+        }
+    }
+
+    #[test]
+    fn machine_with_an_unreadable_marker_does_not_count_as_new() {
+        let scratch = tempfile::tempdir().expect("create a directory");
+        let daemons = daemons_in(scratch.path(), MachineRole::Manager);
         assert!(!daemons.complete_enrollment().expect("the directory is readable"));
         let marker = daemons.paths.enrolled_marker();
         std::os::unix::fs::symlink(&marker, &marker).expect("create a loop");

@@ -113,12 +113,13 @@ fn boot_and_supervise(context: &InitContext) -> Result<ShutdownKind, InitError> 
     let paths = MachinePaths {
         binaries: BINARY_DIRECTORY.into(),
         data: mounts::DATA_DIRECTORY.into(),
+        is_encrypted,
         run: crate::daemon::DEFAULT_RUN_DIRECTORY.into(),
     };
     let cloud = CloudPlatform::detect();
     let network = MachineNetwork::start(log, &context.checks, mounts::RESOLV_CONF_PATH.into())?;
     let sources = ConfigSources::new(cloud, &paths, &network, log);
-    let MachineSetup { mut config, plan } = match wait_until(context, || sources.read(is_encrypted)) {
+    let MachineSetup { mut config, plan } = match wait_until(context, || sources.read()) {
         Ok(setup) => setup,
         Err(kind) => return Ok(kind),
     };

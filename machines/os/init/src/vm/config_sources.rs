@@ -65,9 +65,12 @@ impl<'a> ConfigSources<'a> {
     }
 
     /// Tries each source once. An error says what is wrong and what to do.
-    pub(super) fn read(&self, is_encrypted: bool) -> Result<MachineSetup, String> {
+    pub(super) fn read(&self) -> Result<MachineSetup, String> {
         let is_member = self.paths.enrolled_marker().exists();
-        let found = match (read_devices(is_member && is_encrypted, self.log), self.cloud) {
+        let found = match (
+            read_devices(is_member && self.paths.is_encrypted, self.log),
+            self.cloud,
+        ) {
             (Err(InitError::NoConfig), Some(cloud)) => cloud.read_setup(),
             (found, _) => found,
         };
@@ -119,7 +122,7 @@ fn read_devices(is_encrypted_member: bool, log: &MachineLog) -> Result<MachineSe
         if let disks::DiskContent::NoCloud { file_system } = disk.content {
             result = mounts::with_drive(&disk.device, file_system, read_drive);
             let Ok(setup) = &mut result else { continue };
-            // Whoever can write to a disk can make it a NoCloud drive, and a new token gives its issuer the worker's volumes.
+            // Whoever can write to a disk can make it a NoCloud drive, and may have the key of a former root CA.
             if is_encrypted_member && disk.is_writable {
                 setup.config.enrollment = Enrollment::JoinToken(String::new().into());
                 log.info(format!(
