@@ -131,6 +131,9 @@ survive_without() {
     expect_all_entries "after the return of $1"
 }
 
+# Three emulated guests on two cores can lose their quorum with the default timeouts.
+phase_failover_form() { phase_form set_timeouts 10s 2m; }
+
 phase_failover_images() {
     build_site_image "$state/images/site"
     load_image "postgres:15 adminer:4" "$state/images/site" '{"Entrypoint": ["/bin/entrypoint"], "StopSignal": "SIGINT",
@@ -165,7 +168,6 @@ deploy_site() {
 }
 
 phase_failover_deploy() {
-    set_timeouts 10s 2m
     wait_for "the stack can be deployed" on -n admin@server1 'sudo bulkhead stack plan -c book/compose.yaml book 2>&1 | grep -E "if-index|nothing would change"'
     WAIT_TIMEOUT=$((3 * WAIT_TIMEOUT)) wait_for "the stack is deployed" deploy_site 3>&1
     [ "$(replication_field server1 state)" = in-sync ] || fail "the deployment has ended before the copies were in sync"
@@ -238,5 +240,5 @@ phase_failover_purge() {
 
 phase_failover() {
     local step
-    for step in install form failover_{images,hosts,authority,deploy,outages,full_disk,reboot,stop_units,purge}; do "phase_$step"; done
+    for step in install failover_{form,images,hosts,authority,deploy,outages,full_disk,reboot,stop_units,purge}; do "phase_$step"; done
 }

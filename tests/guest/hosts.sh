@@ -194,10 +194,12 @@ phase_install() {
     pass "the package installs, and starts nothing"
 }
 
+# The arguments are a command that runs before the other guests join.
 phase_form() {
     local join_command block guest
     join_command=$(follow "Create the cluster" server1)
     [[ $join_command =~ ^sudo\ bulkhead\ join\ BULKHEAD-1-[^[:space:]]+$ ]] || fail "init printed: $join_command"
+    "$@"
     for guest in server2 server3; do
         block=$(tutorial_block "Join the other servers" "$guest")
         run_as_admin "$guest" "${block/BULKHEAD-1-…/${join_command##* }}"
