@@ -138,7 +138,7 @@ impl<'a> GroupGoal<'a> {
 
     /// Returns how many instances may start at once to fill the group. An unproven template gets only one batch.
     pub(crate) fn max_incoming(&self) -> usize {
-        if self.has_managers() || self.group.failures > 0 || self.update_state() == UpdateState::Updating {
+        if self.has_managers() || self.group.retry_at != 0 || self.update_state() == UpdateState::Updating {
             self.batch_size()
         } else {
             MAX_BATCH_SIZE as usize

@@ -283,7 +283,7 @@ fn group_progress(observed: &Observation, group: &Group) -> Option<Condition> {
         );
         return Some(condition.since(update.since).because(&update.message));
     }
-    let last_error = group.last_error.lines().next().filter(|_| group.failures > 0);
+    let last_error = group.last_error.lines().next().filter(|_| group.retry_at != 0);
     if let Some(error) = creation_error(observed, group).or(last_error) {
         let summary = match bulkhead_groups::has_given_up(group) {
             true => format!("group {name} creates no more machines until it is committed again"),

@@ -653,6 +653,7 @@ fn add_troubled_nodes(cluster: &mut Observation) {
     });
     cluster.add(Group {
         failures: 1,
+        retry_at: 1,
         last_error: "no disk".into(),
         ..group("failing")
     });

@@ -102,7 +102,7 @@ fn group_card(cx: &PageContext<'_>, group: &Group, item: &ListItem) -> Markup {
     let template = spec.template.clone().unwrap_or_default();
     let update = group.update.clone().unwrap_or_default();
     let tone = match update.state() {
-        _ if group.suspended || group.failures > 0 => Tone::Warning,
+        _ if group.suspended || group.retry_at != 0 => Tone::Warning,
         UpdateState::Paused | UpdateState::RolledBack => Tone::Warning,
         UpdateState::Updating => Tone::Active,
         UpdateState::Unspecified | UpdateState::Completed
@@ -143,7 +143,7 @@ fn group_card(cx: &PageContext<'_>, group: &Group, item: &ListItem) -> Markup {
             ("Update", html! { @if !update.message.is_empty() { (ui::text(&update.message)) span.note { (ui::time(update.since, cx.now)) } } }),
             ("Waiting", ui::text(&group.waiting_for)),
         ]))
-        @if let Some(error) = group.last_error.lines().next().filter(|_| group.failures > 0) {
+        @if let Some(error) = group.last_error.lines().next().filter(|_| group.retry_at != 0) {
             (ui::notice(Tone::Bad, "A machine did not start", html! {
                 p.message { (ui::text(error)) }
                 (ui::command(&format!("bulkhead group inspect {}", group.name)))

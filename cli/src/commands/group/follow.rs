@@ -213,7 +213,9 @@ impl GroupProgress<'_> {
             .filter(|group| names.contains(&group.name.as_str()))
         {
             let known = self.errors.insert(group.name.clone(), group.last_error.clone());
-            if group.failures > 0 && !group.last_error.is_empty() && known.as_ref() != Some(&group.last_error)
+            if group.retry_at != 0
+                && !group.last_error.is_empty()
+                && known.as_ref() != Some(&group.last_error)
             {
                 self.display
                     .note(&format!("group {}: {}", group.name, group.last_error));

@@ -143,18 +143,19 @@ impl GroupPass<'_> {
     }
 
     /// Counts a failed attempt, and delays the next one. Instances that have started together are one attempt.
+    ///
+    /// `retry_at` is set after any failure, counted or not, and marks the group as failing until an instance is ready.
     fn count_failure(&mut self, instance: &Instance) {
         let group = &mut self.group;
         let last_failed_at = group.retry_at.saturating_sub_unsigned(backoff_ms(group.failures));
-        if group.failures > 0 && instance.started_at <= last_failed_at {
-            return;
-        }
         // An attempt without a machine costs nothing, so a group outlasts an exhausted quota or an outage of its cloud.
+        // It must not move `last_failed_at` either, which would hide the failed machines of its batch.
         let had_machine =
             machine_state(instance) != MachineState::Unspecified || !instance.node_id.is_empty();
-        if had_machine || group.failures < MAX_FAILED_ATTEMPTS - 1 {
-            group.failures = group.failures.saturating_add(1);
+        if group.failures > 0 && (!had_machine || instance.started_at <= last_failed_at) {
+            return;
         }
+        group.failures = group.failures.saturating_add(u32::from(had_machine));
         group.retry_at = self
             .goal
             .now_ms

@@ -35,7 +35,7 @@ fn group_reports_an_exhausted_quota_and_grows_by_itself_once_it_is_raised() {
     simulation.run(TICKS_PER_HOUR);
     let group = simulation.group(WORKERS);
     assert!(
-        group.failures > 0 && group.last_error.contains("quota"),
+        group.failures == 0 && group.retry_at != 0 && group.last_error.contains("quota"),
         "{group:?}"
     );
     simulation.quota = None;
@@ -44,4 +44,22 @@ fn group_reports_an_exhausted_quota_and_grows_by_itself_once_it_is_raised() {
         (simulation.machines.len(), simulation.violations),
         (11, [].into())
     );
+}
+
+#[test]
+fn group_has_all_its_attempts_left_after_an_outage_of_its_cloud() {
+    let mut workers = spec(Role::Worker, 0);
+    workers.template = template(BROKEN_IMAGE);
+    let mut simulation = Simulation::start(1, &workers);
+    simulation.quota = Some(0);
+    simulation.edit(WORKERS, |spec| spec.size = 1);
+    simulation.run(TICKS_PER_HOUR);
+    assert_eq!(simulation.group(WORKERS).failures, 0);
+    let before = simulation.created;
+    simulation.quota = None;
+    simulation.run(TICKS_PER_HOUR);
+    assert!(has_given_up(simulation.group(WORKERS)));
+    // The instance of the first attempt may be from the outage.
+    let attempts = MAX_FAILED_ATTEMPTS as usize;
+    assert!((attempts - 1..=attempts).contains(&(simulation.created - before)));
 }
