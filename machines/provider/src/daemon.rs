@@ -5,6 +5,7 @@
 
 mod executor;
 mod ledger;
+mod managers;
 pub mod process;
 mod serve;
 pub(crate) mod service;

@@ -227,6 +227,68 @@ fn worker_that_missed_the_replacement_of_all_managers_rejoins_with_its_volume() 
     machines.down();
 }
 
+#[test]
+#[ignore = "runs in `make test-full ONLY=groups`"]
+fn provider_stops_the_managers_that_it_has_started_during_a_restore() {
+    if !has_root() || !has_tool("jq") {
+        return;
+    }
+    let machines = GroupCluster::new(MachineProvider::Namespaces);
+    let cluster = &machines.cluster;
+    machines.edit("replace_after: 5s", "replace_after: 10m");
+    machines.up();
+    machines.deploy();
+    cluster.ok("backup key create -o recovery.key");
+    cluster.ok("backup create -o before.backup");
+    let (all, old_root) = (machines.running(), text(&cluster.json("ca status"), "issuer"));
+    let mut workers = all.clone();
+    for node in cluster.list("node ls --filter role=manager") {
+        machines.kill(&text(&node, "name"));
+        workers.remove(&text(&node, "name"));
+    }
+    let are_running = |expected: &BTreeSet<String>| {
+        let running = machines.running();
+        (running == *expected).then_some(()).ok_or(format!("{running:?}"))
+    };
+    within(REPLACEMENT_TIMEOUT, "the old managers run", || are_running(&all));
+
+    let manager = restore(&machines, &old_root);
+    machines.kill_provider();
+    let mut provider = machines.restart_provider_with_a_new_token();
+    within(REPLACEMENT_TIMEOUT, "only the workers run", || {
+        are_running(&workers)
+    });
+    run_after_rotation(&machines, "group rejoin workers");
+    machines.assert_rows_are_kept();
+    drop(manager);
+    cluster.ok("context rm restored --yes");
+    machines.down();
+    provider.wait().expect("`cluster down` has stopped the provider");
+}
+
+/// Restores `before.backup` on a new manager, waits for its new root CA, and pushes the image again.
+fn restore(machines: &GroupCluster, old_root: &str) -> SpawnedManager {
+    let cluster = &machines.cluster;
+    let manager = SpawnedManager::manager(cluster, "restored");
+    cluster.ok(&format!(
+        "--context restored --socket {} backup restore before.backup --recovery-key recovery.key --listen {}.1:7443 --name restored",
+        manager.socket().display(),
+        cluster.machine_network()
+    ));
+    cluster.ok("context use restored");
+    within(
+        REPLACEMENT_TIMEOUT,
+        "the restored cluster has rotated its root CA",
+        || {
+            let status = cluster.json("ca status");
+            let is_rotated = status["phase"].is_null() && text(&status, "issuer") != old_root;
+            is_rotated.then_some(()).ok_or(status.to_string())
+        },
+    );
+    cluster.pack("web:1");
+    manager
+}
+
 /// Follows "Bring the workers of node groups back" in `docs/how-to/back-up-and-restore.md`.
 #[test]
 #[ignore = "runs in `make test-full ONLY=groups`"]
@@ -261,23 +323,7 @@ fn workers_rejoin_with_their_volumes_after_the_restore_of_a_backup_from_before_a
         machines.kill(name);
     }
 
-    let manager = SpawnedManager::manager(cluster, "restored");
-    cluster.ok(&format!(
-        "--context restored --socket {} backup restore before.backup --recovery-key recovery.key --listen {}.1:7443 --name restored",
-        manager.socket().display(),
-        cluster.machine_network()
-    ));
-    cluster.ok("context use restored");
-    within(
-        REPLACEMENT_TIMEOUT,
-        "the restored cluster has rotated its root CA",
-        || {
-            let status = cluster.json("ca status");
-            let is_rotated = status["phase"].is_null() && text(&status, "issuer") != old_root;
-            is_rotated.then_some(()).ok_or(status.to_string())
-        },
-    );
-    cluster.pack("web:1");
+    let manager = restore(&machines, &old_root);
     let mut provider = machines.restart_provider_with_a_new_token();
     run_after_rotation(&machines, "group rejoin workers");
 
