@@ -2,6 +2,7 @@
 
 import itertools
 import re
+from datetime import datetime, timezone
 
 from flask import Flask, request
 
@@ -20,6 +21,7 @@ class HetznerApi:
     def __init__(self):
         self.ids = itertools.count(100)
         self.is_lagging = False
+        self.locked_deletions = 0
         self.objects = {
             "servers": [],
             "firewalls": [{"id": 1, "name": "web", "rules": []}],
@@ -54,6 +56,7 @@ class HetznerApi:
         if "name" in body and any(item["name"] == body["name"] for item in self.objects[kind]):
             return error(409, "uniqueness_error")
         item = {"id": next(self.ids), "name": body.get("name"), "labels": labels, "request": body}
+        item["created"] = datetime.now(timezone.utc).isoformat(timespec="seconds")
         if kind == "servers":
             item["status"] = "running" if body.get("start_after_create", True) else "off"
             item["public_net"] = {"ipv4": {"ip": "127.0.0.1"}, "ipv6": {"ip": "2001:db8::/64"}}
@@ -69,6 +72,9 @@ class HetznerApi:
         for item in self.visible(kind):
             if item["id"] == number:
                 if request.method == "DELETE":
+                    if self.locked_deletions:
+                        self.locked_deletions -= 1
+                        return error(423, "locked")
                     self.objects[kind].remove(item)
                 return {kind[:-1]: item, "action": ACTION}
         return error(404, "not_found")

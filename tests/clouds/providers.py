@@ -167,6 +167,28 @@ class Hetzner(ProviderRules, unittest.TestCase):
         self.create()
         self.assertEqual([server["status"] for server in self.servers], ["running"])
 
+    def interrupt_upload(self, signal):
+        self.write_disk()
+        self.install("ssh", f"kill -{signal} $PPID")
+        with self.fails("Server"):
+            self.execute(self.command, "upload", ".", "cx23", "fsn1")
+
+    def test_interrupted_upload_deletes_its_locked_server(self):
+        self.api.locked_deletions = 1
+        self.interrupt_upload("TERM")
+        self.assertEqual((self.servers, len(self.api.objects["ssh_keys"])), ([], 1))
+
+    def test_provider_deletes_only_the_old_server_of_a_killed_upload(self):
+        self.create()
+        for _ in range(2):
+            self.interrupt_upload("KILL")
+        [machine, old, recent], keys = self.servers, self.api.objects["ssh_keys"]
+        for item in [machine, old, *keys[:2]]:
+            item["created"] = "2020-01-01T00:00:00+00:00"
+        os.utime(self.directory / "uploads-checked", (0, 0))
+        self.call("list")
+        self.assertEqual((self.servers, [key["name"] for key in keys]), ([machine, recent], ["admin", recent["name"]]))
+
     def test_upload_takes_a_snapshot_only_of_an_intact_disk(self):
         disk, image = self.write_disk()
         (self.directory / "sda").write_bytes(b"x" * (1 << 20))
