@@ -81,10 +81,8 @@ pub struct VolumeSnapshot {
     pub is_temporary: bool,
     /// Its move, if one is in progress.
     pub pending_move: Option<VolumeMove>,
-    /// The disk space that a copy of it needs.
+    /// The disk space that a copy of it needs, or the maximum value until its node has reported.
     pub copy_bytes: u64,
-    /// Whether its size is unknown. `copy_bytes` is then the size of all data on its node, or the maximum value.
-    pub is_unmeasured: bool,
     /// The workers that cannot hold it, cannot run a service that mounts it, or have no room for the tasks that would move.
     pub unsuitable_nodes: BTreeSet<Vec<u8>>,
     /// Whether the trust level forbids every worker to write a copy of it.

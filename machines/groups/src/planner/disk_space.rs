@@ -44,32 +44,16 @@ pub(super) fn describe_shortage(instance: &Instance, volumes: &[&VolumeSnapshot]
     if needed == u64::MAX {
         return format!("{name} to report the size of its volumes");
     }
-    let what = format!(
+    format!(
         "a worker that reports {} of spare disk space for the volumes of {name}",
         describe::bytes(needed)
-    );
-    match volumes
-        .iter()
-        .find(|volume| volume.is_unmeasured && !volume.is_replicated)
-    {
-        Some(volume) => format!(
-            "{what}; that is all its data, because the size of volume {0} is unknown: start its service, or run \
-             `bulkhead volume move {0} NODE`",
-            volume.name
-        ),
-        None => what,
-    }
+    )
 }
 
 /// Returns the space that these volumes of one node need on their destination.
 fn needed_bytes(volumes: &[&VolumeSnapshot]) -> u64 {
-    let (mut measured, mut upper_bound) = (0_u64, 0);
-    for volume in volumes.iter().filter(|volume| !volume.is_replicated) {
-        if volume.is_unmeasured {
-            upper_bound = volume.copy_bytes;
-        } else {
-            measured = measured.saturating_add(volume.copy_bytes);
-        }
-    }
-    measured.max(upper_bound)
+    let copied = volumes.iter().filter(|volume| !volume.is_replicated);
+    copied
+        .map(|volume| volume.copy_bytes)
+        .fold(0, u64::saturating_add)
 }

@@ -237,6 +237,7 @@ fn machine_with_a_replicated_copy_needs_a_spare_and_stays_until_the_copy_is_repl
     let holder = simulation.instances(WORKERS).remove(0);
     simulation.add_volume(&holder.id);
     simulation.cluster.volumes[0].is_replicated = true;
+    simulation.cluster.volumes[0].copy_bytes = u64::MAX;
     simulation.edit(WORKERS, |spec| spec.size = 0);
     simulation.run(50);
     assert!(simulation.cluster.nodes[&holder.id].accepts_tasks());
@@ -357,28 +358,26 @@ fn worker_is_not_drained_while_the_trust_level_denies_the_import_of_its_volume()
 
 #[test]
 fn worker_is_not_drained_until_its_volumes_fit_on_another_disk() {
-    for (is_unmeasured, needed, expected) in [(false, 200, "200B of spare"), (true, 100, "data-0 is unknown")]
-    {
-        let mut simulation = cluster(1);
-        let holder = simulation.instances(WORKERS).remove(0);
-        simulation.add_volume(&holder.id);
-        simulation.add_volume(&holder.id);
-        for volume in &mut simulation.cluster.volumes {
-            (volume.copy_bytes, volume.is_unmeasured) = (100, is_unmeasured);
-        }
-        simulation.edit(WORKERS, |spec| spec.template = template(2));
-        simulation.run(50);
-        assert!(plan(&simulation.cluster, simulation.now_ms, [0; 16]).lacks_disk_space);
-        let mut workers = simulation.instances(WORKERS).into_iter();
-        let new = workers.find(|new| new.id != holder.id).expect("a replacement");
-        simulation.cluster.free_bytes.insert(new.id.clone(), needed - 1);
-        simulation.run(50);
-        let reason = &simulation.group(WORKERS).waiting_for;
-        assert!(reason.contains(expected), "{reason}");
-        assert!(simulation.drained.is_empty());
-        simulation.cluster.free_bytes.insert(new.id, needed);
-        converge(&mut simulation);
+    let needed = 200;
+    let mut simulation = cluster(1);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.add_volume(&holder.id);
+    for volume in &mut simulation.cluster.volumes {
+        volume.copy_bytes = 100;
     }
+    simulation.edit(WORKERS, |spec| spec.template = template(2));
+    simulation.run(50);
+    assert!(plan(&simulation.cluster, simulation.now_ms, [0; 16]).lacks_disk_space);
+    let mut workers = simulation.instances(WORKERS).into_iter();
+    let new = workers.find(|new| new.id != holder.id).expect("a replacement");
+    simulation.cluster.free_bytes.insert(new.id.clone(), needed - 1);
+    simulation.run(50);
+    let reason = &simulation.group(WORKERS).waiting_for;
+    assert!(reason.contains("200B of spare"), "{reason}");
+    assert!(simulation.drained.is_empty());
+    simulation.cluster.free_bytes.insert(new.id, needed);
+    converge(&mut simulation);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bulkhead_groups::ClusterSnapshot;
+use bulkhead_groups::{ClusterSnapshot, VolumeSnapshot};
 use bulkhead_proto::wire::{Instance, Node, NodeStatus, Volume};
 use bulkhead_raft::state::State;
 use tokio::time::Instant;
@@ -57,10 +57,36 @@ impl DiskSpaceCache {
                 // The node's report does not account for this volume.
                 cluster.free_bytes.remove(&snapshot.node_id);
             }
-            let measured = self.reports.copy_bytes(volume);
-            let upper_bound = self.reports.used_bytes.get(&volume.node_id).copied();
-            snapshot.copy_bytes = measured.or(upper_bound).unwrap_or(u64::MAX);
-            snapshot.is_unmeasured = measured.is_none();
+            let node_bytes = self.reports.used_bytes.get(&volume.node_id).copied();
+            let assumed = unmeasured_bytes(snapshot, node_bytes);
+            snapshot.copy_bytes = self.reports.copy_bytes(volume).unwrap_or(assumed);
         }
+    }
+}
+
+/// Returns the space to assume for a volume without a measurement, whose node reports `node_bytes` of data.
+fn unmeasured_bytes(volume: &VolumeSnapshot, node_bytes: Option<u64>) -> u64 {
+    match node_bytes {
+        None => u64::MAX,
+        // This delays other moves to the same worker, but only until this one ends.
+        Some(bytes) if volume.pending_move.is_some() => bytes,
+        // No wait would bring a measurement of an unused volume, so only the copy can tell whether it fits.
+        Some(_) => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::VolumeMove;
+
+    use super::*;
+
+    #[test]
+    fn unused_volume_counts_as_all_data_of_its_node_only_while_it_moves() {
+        let mut volume = VolumeSnapshot::default();
+        assert_eq!(unmeasured_bytes(&volume, None), u64::MAX);
+        assert_eq!(unmeasured_bytes(&volume, Some(900)), 0);
+        volume.pending_move = Some(VolumeMove::default());
+        assert_eq!(unmeasured_bytes(&volume, Some(900)), 900);
     }
 }
