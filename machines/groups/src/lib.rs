@@ -6,6 +6,7 @@
 
 mod bugs;
 mod change;
+mod failed_move;
 mod goal;
 mod planner;
 mod preview;
@@ -14,6 +15,7 @@ mod spec;
 mod step;
 
 pub use change::{commit, new_group, rollback, scale};
+pub use failed_move::{is_move_abandoned, without_failed_moves};
 pub use goal::{due_at, has_given_up, is_outdated, may_receive_volumes};
 pub use planner::{first_instance, plan};
 pub use preview::preview;

@@ -295,7 +295,12 @@ fn group_progress(observed: &Observation, group: &Group) -> Option<Condition> {
         let instances = observed.state.users_of::<Instance>(group);
         let since = instances.map(|instance| instance.phase_since).max();
         let since = since.unwrap_or_else(|| created_at(group));
-        let is_stuck = group.suspended || observed.has_lasted(since, GROUP_GRACE_MS);
+        let is_stuck = group.suspended
+            || observed
+                .state
+                .users_of::<Instance>(group)
+                .any(bulkhead_groups::is_move_abandoned)
+            || observed.has_lasted(since, GROUP_GRACE_MS);
         let severity = if is_stuck { Warning } else { Notice };
         Condition::new(Code::GroupWaiting, severity, format!("group {name} is waiting"))
             .because(&group.waiting_for)

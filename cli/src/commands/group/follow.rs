@@ -161,6 +161,14 @@ fn check_progress(plan: &GroupPlan, listing: &GroupListing, now: i64) -> Result<
         group.spec.clone().unwrap_or_default(),
         group.update.clone().unwrap_or_default(),
     );
+    let is_stuck =
+        |instance: &&Instance| instance.group_id == group.id && bulkhead_groups::is_move_abandoned(instance);
+    if let Some(stuck) = listing.instances.iter().find(is_stuck) {
+        return fail(
+            Code::GroupBlocked,
+            &format!("instance {}: {}", stuck.name, stuck.reason),
+        );
+    }
     match update.state() {
         _ if group.suspended => return fail(Code::GroupBlocked, &group.waiting_for),
         UpdateState::Paused => return fail(Code::UpdatePaused, &update.message),

@@ -9,6 +9,7 @@ use bulkhead_proto::wire::{Availability, Instance, InstancePhase, Role};
 use super::disk_space::describe_shortage;
 use super::{GroupPass, REPORT_DELAY_MS};
 use crate::bugs::{PlannerBug, is_injected};
+use crate::failed_move;
 use crate::goal::{GroupGoal, may_receive_volumes};
 use crate::snapshot::{ManagerSnapshot, NodeSnapshot, VolumeSnapshot};
 use crate::step::GroupAction;
@@ -17,7 +18,7 @@ use crate::step::GroupAction;
 const MIN_DRAIN_MS: u64 = 2_000;
 /// Time that the tasks of the cluster's last workers get to stop. They have no node to move to.
 const LAST_WORKER_DRAIN_MS: u64 = 30_000;
-/// Duration of a drain after which a failing move is given up, so that the volume's service runs again.
+/// Duration of a drain after which it is given up if the volumes have no destination.
 const MOVE_PATIENCE_MS: u64 = 120_000;
 /// Number of volumes that a message names.
 const MAX_NAMED_VOLUMES: usize = 3;
@@ -91,26 +92,24 @@ impl<'a> GroupPass<'a> {
     fn move_volumes(&mut self, instance: &Instance, node: &NodeSnapshot) {
         let volumes = self.goal.cluster.volumes_of(instance);
         let destination = self.destination(instance, &[]);
-        let problem = match &destination {
-            Err(what) => Some(format!("the move needs {what}")),
-            Ok(_) => volumes.iter().find_map(|volume| {
-                let failed = volume
-                    .pending_move
-                    .as_ref()
-                    .filter(|pending| !pending.error.is_empty())?;
-                Some(format!(
-                    "the move of volume {} failed: {}",
-                    volume.name,
-                    printable(&failed.error)
-                ))
-            }),
-        };
-        if let Some(problem) = problem {
-            self.wait_for(format!("the volumes of {}: {problem}", instance.name));
-            if self.has_elapsed(instance.phase_since, MOVE_PATIENCE_MS) {
-                self.end_drain(instance);
-                return self.set_phase(instance, InstancePhase::Ready, &problem);
+        let has_stopped_services =
+            node.availability == Availability::Drain && volumes.iter().any(|volume| !volume.is_replicated);
+        let mut problem =
+            move_failure(&volumes, destination.as_ref().ok().copied()).filter(|_| has_stopped_services);
+        if let Err(what) = &destination
+            && problem.is_none()
+        {
+            self.wait_for(format!("the volumes of {}: the move needs {what}", instance.name));
+            problem = self
+                .has_elapsed(instance.phase_since, MOVE_PATIENCE_MS)
+                .then(|| format!("the move needs {what}"));
+        }
+        if let Some(mut reason) = problem {
+            if has_stopped_services {
+                reason = failed_move::reason_after(instance, &reason);
             }
+            self.end_drain(instance);
+            return self.set_phase(instance, InstancePhase::Ready, &reason);
         }
         let Ok(destination) = destination else {
             return;
@@ -319,6 +318,19 @@ impl<'a> GroupPass<'a> {
             .map(|(id, _)| id)
             .collect()
     }
+}
+
+/// Returns why the copy of one of `volumes` would have to start again, now that `destination` is the best worker.
+fn move_failure(volumes: &[&VolumeSnapshot], destination: Option<&[u8]>) -> Option<String> {
+    volumes.iter().find_map(|volume| {
+        let pending = volume.pending_move.as_ref()?;
+        if !pending.error.is_empty() {
+            return Some(format!("volume {}: {}", volume.name, printable(&pending.error)));
+        }
+        destination
+            .is_some_and(|id| pending.node_id != id)
+            .then(|| format!("the destination of volume {} can no longer take it", volume.name))
+    })
 }
 
 /// Returns a phrase such as `volume data, logs`.

@@ -10,12 +10,15 @@ use bulkhead_proto::wire::{Instance, InstancePhase, UpdateState};
 
 use super::GroupPass;
 use crate::bugs::{PlannerBug, is_injected};
+use crate::failed_move::{SECOND_ATTEMPT, has_failed_once, is_move_abandoned};
 use crate::goal::{GroupGoal, RankedInstance, ReplacementCause, has_given_up, is_outdated};
 use crate::spec::NAME_SUFFIX_CHARS;
 use crate::step::GroupAction;
 
-/// Time for which an instance serves again after the move of its volumes was given up.
-const MOVE_RETRY_DELAY_MS: u64 = 600_000;
+/// Time for which an instance serves again after a drain that found no destination.
+const DRAIN_RETRY_DELAY_MS: u64 = 600_000;
+/// Time for which an instance serves again after its first failed move. Workers reconnect after a failover in this time.
+const MOVE_RETRY_DELAY_MS: u64 = 60_000;
 /// Maximum number of a group's workers that start to move their volumes together. The data of all moves passes through
 /// the leader, and a volume's service is stopped until its move ends.
 const MAX_MOVING_WORKERS: usize = 4;
@@ -206,7 +209,9 @@ impl GroupPass<'_> {
                 Some(what) => self.wait_for(what),
                 None => {
                     moving += usize::from(has_volumes);
-                    self.retire(ranked.instance, ranked.reason());
+                    let is_retry = has_volumes && has_failed_once(ranked.instance);
+                    let reason = if is_retry { SECOND_ATTEMPT } else { ranked.reason() };
+                    self.retire(ranked.instance, reason);
                 }
             }
         }
@@ -239,8 +244,20 @@ impl GroupPass<'_> {
             return (!has_target && is_target_coming())
                 .then(|| format!("a worker that can take the tasks of {name}"));
         }
+        if is_move_abandoned(instance) {
+            let command = if self.group.removing { "destroy" } else { "commit" };
+            return Some(format!(
+                "a `bulkhead group {command}` to drain {name} again: {}",
+                instance.reason
+            ));
+        }
+        let delay_ms = if has_failed_once(instance) {
+            MOVE_RETRY_DELAY_MS
+        } else {
+            DRAIN_RETRY_DELAY_MS
+        };
         // A ready instance has a reason only if its last drain was given up.
-        if !instance.reason.is_empty() && !self.has_elapsed(instance.phase_since, MOVE_RETRY_DELAY_MS) {
+        if !instance.reason.is_empty() && !self.has_elapsed(instance.phase_since, delay_ms) {
             return Some(format!("the next attempt to drain {name}: {}", instance.reason));
         }
         self.destination(instance, batch).err()

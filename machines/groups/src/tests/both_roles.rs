@@ -42,6 +42,7 @@ fn machine_keeps_its_vote_while_its_volume_cannot_move() {
     assert!(simulation.drained.contains(&leader.name));
     assert!(simulation.voters().contains(&leader.node_id));
     simulation.is_mover_failing = false;
+    simulation.edit(MANAGERS, |_| {});
     converge(&mut simulation);
 }
 

@@ -256,16 +256,49 @@ fn machine_with_a_replicated_copy_needs_a_spare_and_stays_until_the_copy_is_repl
 }
 
 #[test]
-fn failing_move_returns_the_instance_to_service_and_is_retried() {
+fn failing_move_stops_services_only_until_it_fails_and_twice_for_each_commit() {
     let mut simulation = cluster(1);
     let holder = simulation.instances(WORKERS).remove(0);
     simulation.add_volume(&holder.id);
     simulation.is_mover_failing = true;
-    simulation.edit(WORKERS, |spec| spec.template = template(2));
-    simulation.run(100);
-    assert!(simulation.group(WORKERS).waiting_for.contains("the disk is full"));
-    assert!(simulation.cluster.nodes[&holder.id].accepts_tasks());
+    for commits in 1..=2 {
+        simulation.edit(WORKERS, |spec| spec.template = template(2));
+        let mut stopped_ticks = 0;
+        for _ in 0..1_000 {
+            simulation.run(1);
+            stopped_ticks += usize::from(!simulation.cluster.nodes[&holder.id].accepts_tasks());
+        }
+        // A copy takes one tick.
+        assert_eq!((stopped_ticks, simulation.drained.len()), (2, 2 * commits));
+        let reason = &simulation.group(WORKERS).waiting_for;
+        assert!(
+            reason.contains("group commit") && reason.contains("the disk is full"),
+            "{reason}"
+        );
+    }
     simulation.is_mover_failing = false;
+    simulation.edit(WORKERS, |_| {});
+    converge(&mut simulation);
+}
+
+#[test]
+fn move_that_loses_its_destination_restarts_the_services_and_is_retried_without_a_commit() {
+    let mut simulation = cluster(3);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.edit(WORKERS, |spec| spec.template = template(2));
+    let pending = (0..100).find_map(|_| {
+        simulation.run(1);
+        simulation.cluster.volumes[0].pending_move.clone()
+    });
+    let destination = pending.expect("a move").node_id;
+    simulation
+        .machines
+        .get_mut(&destination)
+        .expect("a machine")
+        .is_cut_off = true;
+    simulation.run(1);
+    assert!(simulation.cluster.nodes[&holder.id].accepts_tasks());
     converge(&mut simulation);
 }
 
@@ -447,8 +480,14 @@ fn large_batch_drains_only_four_workers_with_volumes_at_a_time() {
         spec.template = template(2);
         spec.update.get_or_insert_default().batch_size = 6;
     });
-    simulation.run(30);
-    assert_eq!(simulation.drained.len(), 4);
+    let draining = (0..30).map(|_| {
+        simulation.run(1);
+        phases(&simulation)
+            .into_iter()
+            .filter(|phase| *phase == InstancePhase::Draining)
+            .count()
+    });
+    assert_eq!(draining.max(), Some(4));
     simulation.is_mover_failing = false;
     converge(&mut simulation);
 }

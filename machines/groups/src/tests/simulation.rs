@@ -16,7 +16,7 @@ use crate::change::spec_of;
 use crate::goal::machine_state;
 use crate::{
     ClusterSnapshot, GroupAction, GroupStep, ManagerSnapshot, NodeSnapshot, VolumeSnapshot, commit,
-    first_instance, is_outdated, new_group, plan,
+    first_instance, is_outdated, new_group, plan, without_failed_moves,
 };
 
 pub(super) const MANAGERS: usize = 0;
@@ -127,6 +127,13 @@ impl Simulation {
         let mut spec = spec_of(self.group(index));
         edit(&mut spec);
         self.cluster.groups[index] = commit(self.group(index), &spec, self.now_ms).expect("a valid spec");
+        for instance in &mut self.cluster.instances {
+            if instance.group_id == self.cluster.groups[index].id
+                && let Some(resumed) = without_failed_moves(instance)
+            {
+                *instance = resumed;
+            }
+        }
     }
 
     pub(super) fn machine(&mut self, instance: &Instance) -> &mut Machine {

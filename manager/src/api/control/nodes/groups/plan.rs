@@ -140,6 +140,9 @@ pub(super) fn transaction(
             Some(old) => plan.unless_changed(old).replace(new.clone()),
             None => plan.create(new.clone()),
         };
+        if let Some(old) = old {
+            plan = with_resumed_moves(plan, state, old);
+        }
         if let Some(instance) = adopted {
             plan = with_adoption(plan, state, instance);
         }
@@ -175,6 +178,20 @@ pub(super) fn transaction(
         MAX_MANAGERS,
     )?;
     Ok((issuer.guard(plan), result))
+}
+
+/// Adds the changes to `plan` that give the group's failed moves of volumes new attempts.
+pub(super) fn with_resumed_moves(
+    mut plan: PlannedTransaction,
+    state: &State,
+    group: &Group,
+) -> PlannedTransaction {
+    for instance in state.users_of::<Instance>(group) {
+        if let Some(resumed) = bulkhead_groups::without_failed_moves(instance) {
+            plan = plan.unless_changed(instance).replace(resumed);
+        }
+    }
+    plan
 }
 
 fn check_limit(what: &str, count: usize, limit: usize) -> Result<(), Status> {

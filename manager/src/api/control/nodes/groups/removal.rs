@@ -7,6 +7,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::has_managers;
+use super::plan::with_resumed_moves;
 use crate::api::control::change::PlannedTransaction;
 use crate::volumes::replicated::needs_node;
 
@@ -60,6 +61,7 @@ pub(crate) fn remove(state: &State, group: &Group) -> Result<PlannedTransaction,
         ));
     }
     let plan = PlannedTransaction::edit(group, |group| (group.removing, group.suspended) = (true, false));
+    let plan = with_resumed_moves(plan, state, group);
     // Two concurrent removals must not count on each other's nodes.
     Ok(state
         .all::<Group>()

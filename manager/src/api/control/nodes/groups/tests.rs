@@ -482,3 +482,34 @@ async fn new_image_is_rejected_while_a_service_publishes_its_port() {
         "{error}"
     );
 }
+
+#[tokio::test]
+async fn unchanged_commit_and_repeated_removal_resume_an_abandoned_move() {
+    let cluster = GroupTestCluster::start().await;
+    let groups = vec![definition("workers", Role::Worker, 1, |_| {})];
+    cluster.commit(groups.clone()).await.expect("valid");
+    for (seed, removes) in [(1, false), (2, true), (3, true)] {
+        let first = bulkhead_groups::first_instance(
+            &Group {
+                removing: false,
+                ..cluster.group("workers")
+            },
+            1,
+            [seed; 16],
+        );
+        let mut instance = first.expect("an instance");
+        instance.reason = "the second move failed too: the disk is full".into();
+        assert!(bulkhead_groups::is_move_abandoned(&instance));
+        cluster.0.commit(vec![create(instance)]).await;
+        if removes {
+            cluster.remove(Kind::Group, "workers").await.expect("removable");
+        } else {
+            cluster.commit(groups.clone()).await.expect("valid");
+        }
+        let state = cluster.0.replica.state();
+        assert!(
+            !state.all::<Instance>().any(bulkhead_groups::is_move_abandoned),
+            "{seed}"
+        );
+    }
+}
