@@ -184,3 +184,38 @@ fn move_loses_nothing_if_the_leader_or_a_worker_is_killed_twice_during_the_trans
         (source, target) = (target, source);
     }
 }
+
+#[test]
+#[ignore = "slow; the suite `volumes` runs it"]
+fn move_of_a_volume_in_use_reports_a_lack_of_space_while_its_service_runs() {
+    if !has_root() {
+        return;
+    }
+    TestCluster::empty().run_isolated(|cluster| {
+        cluster.ok("dev up --managers 1 --workers 2");
+        cluster.until_all_ready();
+        cluster.ok("dev kill worker-2");
+        // A worker reports the disk of its data directory.
+        let data = cluster.data("worker-2").join("worker");
+        bash(cluster, &format!("cp -a {} saved", data.display())).success();
+        let _disk = SmallDisk::mount(data.clone());
+        bash(cluster, &format!("cp -a saved/. {}", data.display())).success();
+        cluster.ok("dev start worker-2");
+        cluster.until_all_ready();
+        cluster.pack("web:1");
+        fill(cluster, 64);
+        cluster.ok("service create -d --name db --volume data:/data web:1");
+        let task = text(&cluster.until_running("db", 1)[0], "id");
+
+        let rejected = within(MOVE_TIMEOUT, "the volume is measured", || {
+            let output = cluster.run("volume move data worker-2");
+            if output.err.contains("too little free disk space") {
+                Ok(output)
+            } else {
+                Err(output.err)
+            }
+        });
+        rejected.assert_error(1, "BH-E0450");
+        assert_eq!(text(&cluster.until_running("db", 1)[0], "id"), task);
+    });
+}
