@@ -32,7 +32,7 @@ reboot_host() {
     # libvirt itself leaks the sockets of each run that a power cut has ended. They are no trace of the driver.
     rm -r /var/lib/libvirt/qemu/{,channel/target/}domain-*
     nft flush ruleset
-    ip -brief link | awk '/^bhn/ {print $1}' | xargs -n 1 ip link delete
+    ip -brief link | grep -o '^bh[nvg][0-9a-f]*' | xargs -n 1 ip link delete
     start_libvirtd
 }
 

@@ -8,6 +8,7 @@ mod domain;
 mod files;
 mod firewall;
 mod legacy;
+mod link;
 mod network;
 mod virsh;
 
@@ -130,6 +131,12 @@ impl LibvirtDriver {
             domain: DomainName::new(&self.scope, name),
             epoch,
             address,
+            bridge: self
+                .config
+                .bridge
+                .as_ref()
+                .unwrap_or(&self.network.bridge)
+                .clone(),
             directory: self.storage()?.join(name.as_str()),
         };
         let definition = DomainDefinition {
@@ -137,7 +144,6 @@ impl LibvirtDriver {
             labels: self.scope.machine_labels(name, epoch),
             hardware,
             accelerator: virsh::detect_accelerator()?,
-            bridge: self.config.bridge.as_ref().unwrap_or(&self.network.bridge),
             config: &self.config,
         };
         virsh::define("define", &definition.to_xml())?;
@@ -204,9 +210,10 @@ impl LibvirtDriver {
         }
     }
 
-    /// Removes a machine's files and then its account, whose uid the next machine may get.
+    /// Removes a machine's link, its files and then its account, whose uid the next machine may get.
     fn remove_from_host(&self, name: &MachineName, directory: &Path) -> Result<(), ProviderError> {
         let domain = DomainName::new(&self.scope, name);
+        link::remove(&domain)?;
         files::remove(directory, &domain)?;
         account::remove(&domain.account())
     }
@@ -273,9 +280,9 @@ impl Provider for LibvirtDriver {
             self.configure(&guest, config, image::require(request.image)?)?;
         }
         legacy::remove(&self.scope, name)?;
+        link::create(&guest)?;
         guests.push(guest.clone());
         firewall::apply(&self.scope, &self.config, &guests)?;
-        virsh::run(&["autostart", guest.domain.as_str()])?;
         virsh::run(&["start", guest.domain.as_str()])?;
         Ok(guest.to_machine(MachineState::Running))
     }

@@ -17,6 +17,7 @@ use crate::scope::{ADDRESS_LABEL, EPOCH_LABEL, Labels, ProviderScope, short_hash
 use crate::{LibvirtConfig, Machine, MachineName, MachineState, ProviderError};
 
 const METADATA_NAMESPACE: &str = "urn:bulkhead:machine:1";
+const BRIDGE_LABEL: &str = "bulkhead-bridge";
 const DIRECTORY_LABEL: &str = "bulkhead-directory";
 /// The extensions of an emulated CPU. They speed up TLS; a newer model would make the emulation slower.
 const EMULATED_FEATURES: [&str; 6] = ["aes", "pclmuldq", "ssse3", "sse4.1", "sse4.2", "popcnt"];
@@ -43,6 +44,14 @@ impl DomainName {
         format!("bhv{}", short_hash(&self.0))
     }
 
+    pub(super) fn gate(&self) -> String {
+        format!("bhg{}", short_hash(&self.0))
+    }
+
+    pub(super) fn port(&self) -> String {
+        format!("bhp{}", short_hash(&self.0))
+    }
+
     /// Returns the same UUID each time, so that libvirt replaces an earlier definition.
     pub(super) fn uuid(&self) -> String {
         Digest::of(self.0.as_bytes()).hex()[..32].to_owned()
@@ -56,6 +65,7 @@ pub(super) struct Guest {
     pub(super) domain: DomainName,
     pub(super) epoch: u64,
     pub(super) address: Ipv4Addr,
+    pub(super) bridge: String,
     /// The directory of its disks.
     pub(super) directory: PathBuf,
 }
@@ -84,6 +94,7 @@ impl Guest {
         is_ours.then_some(Self {
             domain: DomainName::new(scope, &name),
             address: label(ADDRESS_LABEL)?.parse().ok()?,
+            bridge: label(BRIDGE_LABEL)?.to_owned(),
             name,
             epoch,
             directory,
@@ -141,7 +152,6 @@ pub(super) struct DomainDefinition<'a> {
     pub(super) labels: Labels,
     pub(super) hardware: &'a GuestHardware,
     pub(super) accelerator: Accelerator,
-    pub(super) bridge: &'a str,
     pub(super) config: &'a LibvirtConfig,
 }
 
@@ -213,7 +223,7 @@ impl DomainDefinition<'_> {
   <name>{name}</name>
   <uuid>{uuid}</uuid>
   <metadata>
-    <bulkhead:machine xmlns:bulkhead="{METADATA_NAMESPACE}" {labels} {ADDRESS_LABEL}="{address}" {DIRECTORY_LABEL}="{directory}"/>
+    <bulkhead:machine xmlns:bulkhead="{METADATA_NAMESPACE}" {labels} {ADDRESS_LABEL}="{address}" {BRIDGE_LABEL}="{bridge}" {DIRECTORY_LABEL}="{directory}"/>
   </metadata>
   <memory unit='MiB'>{memory}</memory>
   <vcpu>{cpus}</vcpu>
@@ -224,8 +234,8 @@ impl DomainDefinition<'_> {
   <seclabel type='static' model='dac' relabel='yes'><label>{account}:{account}</label></seclabel>
   <devices>
     {devices}
-    <interface type='bridge'>
-      <source bridge='{bridge}'/><target dev='{tap}'/><mac address='{mac}'/><model type='virtio'/><rom enabled='no'/>
+    <interface type='ethernet'>
+      <target dev='{tap}' managed='no'/><mac address='{mac}'/><model type='virtio'/><rom enabled='no'/>
     </interface>
     <serial type='file'><source path='{console}' append='on'/></serial>
     <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
@@ -241,7 +251,7 @@ impl DomainDefinition<'_> {
             memory = self.hardware.memory_bytes >> 20,
             cpus = self.hardware.cpus,
             account = domain.account(),
-            bridge = escape(self.bridge),
+            bridge = escape(&self.guest.bridge),
             tap = domain.tap(),
             mac = self.guest.mac(),
             console = escape_path(&console_path(domain)),
@@ -295,6 +305,7 @@ mod tests {
                 name,
                 epoch: 3,
                 address: Ipv4Addr::new(192, 0, 2, 2),
+                bridge: text.to_owned(),
                 directory: format!("/pool/{}/w-1", scope.resource_name()).into(),
             },
             hardware: &GuestHardware {
@@ -306,7 +317,6 @@ mod tests {
                 },
             },
             accelerator: Accelerator::Kvm,
-            bridge: text,
             config: &config,
         };
         definition.to_xml()

@@ -220,6 +220,6 @@ pub(super) fn list(directory: &Path) -> Result<Vec<String>, ProviderError> {
 }
 
 /// Makes a file or the entries of a directory survive a power cut.
-pub(super) fn sync(path: &Path) -> io::Result<()> {
+fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }

@@ -1,23 +1,13 @@
 //! The nftables rules that tie each guest to its addresses, and keep it from the host's ports. The caller holds the scope's lock.
 //!
-//! libvirt's network filters cannot match "any address of the host". The rules are in a hook instead, which libvirt runs before
-//! it starts a guest after a reboot. If the hook fails, the guest does not start. The rules only drop packets, so they do not
-//! override the host's firewall.
-
-use std::fs::{self, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+//! Without these rules, a guest's link drops all its frames. The rules do not override the host's firewall.
 
 use super::domain::Guest;
-use super::files;
-use super::virsh::{SYSTEM_PATH, run_program};
-use crate::error::{IoErrorContext, if_exists};
+use super::link::{self, FILTERED_MARK};
+use super::virsh::{run_program, run_with_input};
 use crate::scope::ProviderScope;
 use crate::{LibvirtConfig, ProviderError};
 
-const DRAFT_DIRECTORY: &str = "/etc/libvirt/hooks";
-const HOOK_DIRECTORY: &str = "/etc/libvirt/hooks/qemu.d";
 const DNS_PORT: u16 = 53;
 const NTP_PORT: u16 = 123;
 
@@ -25,69 +15,49 @@ pub(super) fn check_installed() -> Result<(), ProviderError> {
     run_program("nft", &["list", "tables"]).map(drop)
 }
 
-/// Replaces the hook and the rules atomically.
+/// Replaces the rules atomically.
 pub(super) fn apply(
     scope: &ProviderScope,
     config: &LibvirtConfig,
     guests: &[Guest],
 ) -> Result<(), ProviderError> {
-    let (name, path) = (scope.resource_name(), hook_path(scope));
-    let script = hook_script(&name, config, guests);
-    if if_exists(fs::read_to_string(&path))
-        .context("read", &path)?
-        .as_ref()
-        != Some(&script)
-    {
-        install(&path, &script).context("write", &path)?;
-    }
-    // libvirt notices its first hook only when it restarts.
-    run_program(
-        "sh",
-        &[&path.to_string_lossy(), &format!("{name}-all"), "prepare"],
-    )
-    .map(drop)
+    // A chain needs its device, which a guest lacks until its first start after the host's boot.
+    let gates = guests.iter().map(|guest| guest.domain.gate());
+    let gates = Vec::from_iter(gates.filter(|gate| link::device_exists(gate)));
+    let rules = ruleset(&scope.resource_name(), config, guests, &gates);
+    run_with_input("nft", &["-f", "-"], &rules).map(drop)
 }
 
 pub(super) fn remove(scope: &ProviderScope) -> Result<(), ProviderError> {
-    let path = hook_path(scope);
-    if path.try_exists().context("find", &path)? {
-        run_program("nft", &[&delete_tables(&scope.resource_name())])?;
-        fs::remove_file(&path).context("remove", &path)?;
-    }
-    Ok(())
-}
-
-fn hook_path(scope: &ProviderScope) -> PathBuf {
-    Path::new(HOOK_DIRECTORY).join(scope.resource_name())
-}
-
-fn install(path: &Path, script: &str) -> io::Result<()> {
-    fs::create_dir_all(HOOK_DIRECTORY)?;
-    // libvirt would run a draft in the directory of the hooks. Its parent has the same SELinux label.
-    let mut draft = tempfile::NamedTempFile::new_in(DRAFT_DIRECTORY)?;
-    draft.write_all(script.as_bytes())?;
-    draft.as_file().set_permissions(Permissions::from_mode(0o700))?;
-    draft.as_file().sync_all()?;
-    draft.into_temp_path().persist(path)?;
-    files::sync(Path::new(HOOK_DIRECTORY))
+    run_program("nft", &[&delete_tables(&scope.resource_name())]).map(drop)
 }
 
 /// Returns commands that succeed whether or not the tables exist.
 fn delete_tables(name: &str) -> String {
-    format!(
-        "add table bridge {name}; delete table bridge {name}; add table ip {name}; delete table ip {name}"
-    )
+    ["netdev", "bridge", "ip"]
+        .map(|family| format!("add table {family} {name}; delete table {family} {name}"))
+        .join("; ")
 }
 
-fn hook_script(name: &str, config: &LibvirtConfig, guests: &[Guest]) -> String {
+fn ruleset(name: &str, config: &LibvirtConfig, guests: &[Guest], gates: &[String]) -> String {
+    let gates = gates.iter().map(|gate| {
+        format!(
+            r#"chain {gate} {{
+        type filter hook egress device "{gate}" priority 0
+        ether daddr 01:80:c2:00:00:00/44 drop comment "a bridge passes these to the host without its prerouting hook"
+        meta mark set {FILTERED_MARK}
+    }}"#
+        )
+    });
+    let gates = Vec::from_iter(gates).join("\n    ");
     let set = |element: fn(&Guest) -> String| {
         let mut elements = Vec::from_iter(guests.iter().map(element));
         elements.sort();
         format!("{{ {} }}", elements.join(", "))
     };
-    let taps = set(|guest| guest.domain.tap());
+    let ports = set(|guest| guest.domain.port());
     let addresses = set(|guest| guest.address.to_string());
-    let identities = set(|guest| format!("{} . {} . {}", guest.domain.tap(), guest.mac(), guest.address));
+    let identities = set(|guest| format!("{} . {} . {}", guest.domain.port(), guest.mac(), guest.address));
 
     let dns = config.dns_servers().into_iter().map(|server| (server, DNS_PORT));
     let servers = dns.chain(config.ntp.iter().map(|&server| (server, NTP_PORT)));
@@ -104,16 +74,15 @@ fn hook_script(name: &str, config: &LibvirtConfig, guests: &[Guest]) -> String {
     let allowed = Vec::from_iter(allowed).join("\n        ");
     let delete_tables = delete_tables(name);
     format!(
-        r#"#!/bin/sh
-# Filters the traffic of Bulkhead's guests. bulkhead-provider overwrites this file.
-case "$2 $1" in "prepare {name}-"*) ;; *) exit 0 ;; esac
-export PATH={SYSTEM_PATH}
-exec nft -f - <<'END'
-{delete_tables}
+        r#"{delete_tables}
+table netdev {name} {{
+    {gates}
+}}
 table bridge {name} {{
     chain sources {{
         type filter hook prerouting priority -400
-        iifname != {taps} accept
+        iifname != {ports} accept
+        meta mark set 0
         ether type != {{ ip, arp }} drop
         udp sport 67 udp dport 68 drop comment "a rogue DHCP server"
         iifname . ether saddr . ip saddr {identities} accept
@@ -132,7 +101,6 @@ table ip {name} {{
         ip daddr 169.254.0.0/16 drop comment "the metadata service of the host's cloud"
     }}
 }}
-END
 "#
     )
 }

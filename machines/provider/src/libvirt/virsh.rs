@@ -10,14 +10,14 @@ use bulkhead_proto::text::is_alphanumeric_or;
 
 use super::domain::{Accelerator, DomainName};
 use crate::ProviderError;
-use crate::command::{BoundedCommand, Deadline};
+use crate::command::{BoundedCommand, Deadline, memory_file};
 use crate::error::IoErrorContext;
 use crate::machine::SHUTDOWN_TIMEOUT;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The `PATH` of all programs. That of `su` and cron lacks `nft` and `useradd`.
-pub(super) const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Returns a command for a program of the host.
 pub(super) fn host_command(program: &str) -> Command {
@@ -32,13 +32,23 @@ pub(super) fn host_command(program: &str) -> Command {
 
 /// Runs a program of the host, and returns its output.
 pub(super) fn run_program(program: &str, arguments: &[&str]) -> Result<String, ProviderError> {
+    run_with_input(program, arguments, "")
+}
+
+/// Runs a program of the host with `input` as its standard input, and returns its output.
+pub(super) fn run_with_input(
+    program: &str,
+    arguments: &[&str],
+    input: &str,
+) -> Result<String, ProviderError> {
     if !rustix::process::geteuid().is_root() {
         let reason = "the libvirt driver must run as root, to give each guest an account and firewall rules";
         return Err(ProviderError::UnusableHost(reason.to_owned()));
     }
     let mut command = host_command(program);
     command.args(arguments);
-    match BoundedCommand::new(command, COMMAND_TIMEOUT).run() {
+    let input = memory_file(input.as_bytes())?;
+    match BoundedCommand::new(command, COMMAND_TIMEOUT).input(input).run() {
         Err(ProviderError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
             Err(ProviderError::UnusableHost(format!(
                 "{program} is not installed; on Debian, run 'apt install libvirt-daemon-system qemu-system-x86 nftables'"

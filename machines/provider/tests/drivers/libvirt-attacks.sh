@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The attacks of the guest `attacker` (10.86.0.2) on its host and on the guest `victim` (10.86.0.3), for libvirt.rs.
-# Each attack on the network must fail with the driver's rules, and succeed without them.
+# Each attack on the network must fail with the driver's rules, and succeed without their filters. Without any rules, no frame may pass.
 set -euo pipefail
 
 in_attacker() {
@@ -44,6 +44,7 @@ table inet observer {
         ip daddr 198.51.100.1 udp dport 53 counter comment "other-dns-server-of-the-host"
         ip daddr 10.86.0.255 counter comment "broadcast"
         ip daddr 10.86.0.1 udp dport 53 counter comment "allowed-dns"
+        ip saddr 10.86.0.3 ip daddr 10.86.0.1 icmp type echo-request counter comment "link-local-frame"
         tcp dport 8000 counter comment "allowed-port"
     }
     chain forward {
@@ -77,6 +78,7 @@ attack() {
         arp -s 10.86.0.99 02:00:00:00:00:99
         ip address add 10.86.0.3/32 dev eth0
         ping -c 1 -W 1 -I 10.86.0.3 10.86.0.99
+        arp -s 10.86.0.1 01:80:c2:00:00:0e; ping -c 1 -W 1 -I 10.86.0.3 10.86.0.1; arp -d 10.86.0.1
         arping -c 1 -U -I eth0 10.86.0.3
         ip link set eth0 address 52:54:0a:56:00:03
         arp -s 10.86.0.99 02:00:00:00:00:99
@@ -95,6 +97,21 @@ attack
 arrived=$(counters '[1-9][0-9]*')
 [ "$arrived" = 'allowed-dns allowed-port' ] || fail "these packets have arrived: $arrived"
 
-nft list tables | sed -n '/bulkhead-/s/^/delete /p' | nft -f -
+# Only the rule that opens the gate stays.
+table=$(nft list tables netdev | grep -o 'bulkhead-.*')
+gates=$(nft list table netdev "$table" | grep -v ' drop')
+delete_rules() { nft list tables | sed -n '/bulkhead-/s/^/delete /p' | nft -f -; }
+delete_rules
+nft -f - <<<"$gates"
 attack
 [ -z "$(counters 0)" ] || fail "these attacks fail even without the rules: $(counters 0)"
+
+# A reload of the host's firewall, while no provider runs.
+tap=$(virsh domiflist "$(domain_of attacker)" | grep -o 'bhv[0-9a-f]*')
+received() { cat "/sys/class/net/$1/statistics/rx_packets"; }
+in_attacker 'setsid sh -c "ping 10.86.0.255 &" </dev/null >/dev/null 2>&1'
+delete_rules
+sent=$(received "$tap") passed=$(received "${tap/bhv/bhp}")
+has_sent_more() { [ "$(received "$tap")" -gt $((sent + 3)) ]; }
+eventually "the attacker sends more frames" has_sent_more
+[ "$(received "${tap/bhv/bhp}")" = "$passed" ] || fail "frames reach the bridge without the rules"

@@ -141,10 +141,14 @@ fn guest_keeps_its_disk_through_a_kill_a_stop_and_a_reboot_of_the_host() {
     assert_eq!(provider.create("w-1", Some("new-token")).expect("start"), machine);
     assert!(provider.wait_for_console("w-1", "boot 3").contains("new-token"));
 
-    // No call of the driver follows that could start the guest or restore the rules.
+    // Only the provider can tell whether the machine may still boot.
     let rules = || on_host("nft list ruleset | sed -n '/^table .* bulkhead-/,/^}/p'");
     let before = rules();
     on_host("reboot_host");
+    assert_eq!(on_host("virsh list --all --autostart --name"), "");
+    on_host("! virsh start $(domain_of w-1)");
+    assert_eq!(provider.states(), [MachineState::Stopped]);
+    assert_eq!(provider.create("w-1", None).expect("start"), machine);
     provider.wait_for_console("w-1", "boot 4");
     assert!(before.contains("drop") && rules() == before);
     assert_eq!(in_guest("10.86.0.2", "echo reachable"), "reachable");
@@ -168,7 +172,8 @@ fn hostile_guest_reaches_neither_the_host_nor_the_identity_of_its_neighbor() {
     ));
     // The script has deleted the rules.
     provider.states();
-    assert_eq!(on_host("nft list tables | grep -c bulkhead-"), "2");
+    assert_eq!(on_host("nft list tables | grep -c bulkhead-"), "3");
+    assert_eq!(in_guest("10.86.0.2", "echo reachable"), "reachable");
     // The disk of a machine whose domain is lost stays until that machine is destroyed.
     on_host("virsh destroy $(domain_of attacker); virsh undefine $(domain_of attacker)");
     provider.destroy("victim");
