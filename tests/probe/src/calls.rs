@@ -110,20 +110,17 @@ const ATTEMPTS: &[Attempt] = &[
 /// Tries operations that the sandbox should deny. Returns a JSON object that maps each operation to its errno
 /// name, to `allowed`, or to the signal that killed the process.
 pub fn attempt_all() -> String {
-    let mut results: Vec<(&str, String)> = ATTEMPTS
-        .iter()
-        .map(|(name, attempt)| {
-            let outcome = if attempt() < 0 {
-                error_name(&io::Error::last_os_error())
-            } else {
-                "allowed".to_owned()
-            };
-            (*name, string(&outcome))
-        })
-        .collect();
+    let results = ATTEMPTS.iter().map(|(name, attempt)| {
+        let outcome = if attempt() < 0 {
+            error_name(&io::Error::last_os_error())
+        } else {
+            "allowed".to_owned()
+        };
+        (*name, string(&outcome))
+    });
     // Other syscall ABIs kill the process, so try them in a forked child.
     #[cfg(target_arch = "x86_64")]
-    results.extend([
+    let results = results.chain([
         (
             "abi_x32",
             string(&in_forked_child(|| call!(0x4000_0000 + libc::SYS_getpid))),
@@ -155,6 +152,7 @@ fn getpid_i386() -> i64 {
     result
 }
 
+#[cfg(target_arch = "x86_64")]
 fn in_forked_child(attempt: impl Fn() -> i64) -> String {
     // SAFETY: this process has only one thread here, so the child may run anything.
     let child = unsafe { libc::fork() };
