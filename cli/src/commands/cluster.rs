@@ -31,7 +31,6 @@ use crate::machines::cluster_file::ClusterFileArgs;
 use crate::output::text;
 
 pub(crate) use join::read_join_token;
-pub(crate) use join_token::JoinToken;
 
 /// Timeout for `init`. The manager generates two keys, commits one Raft entry and opens a listener.
 /// Most of the time is spent on disk writes.
@@ -175,6 +174,7 @@ pub(crate) async fn run(command: ClusterCommand, app: &mut CliInvocation<'_>) ->
 
 impl InitArgs {
     /// Returns the options for a development cluster on this machine.
+    #[cfg_attr(target_os = "macos", expect(dead_code, reason = "only `dev` calls it"))]
     pub(crate) fn local(address: String, name: String, timeouts: HeartbeatTimeouts) -> Self {
         let listen = Some(address);
         let advertise = None;

@@ -636,6 +636,7 @@ fn row(
 }
 
 /// Returns the sandbox features that a node's worker reports as unavailable.
+#[cfg_attr(target_os = "macos", expect(dead_code, reason = "only `dev` calls it"))]
 pub(crate) async fn fallbacks(app: &CliInvocation<'_>, name: &str) -> Result<Vec<String>, CliError> {
     let nodes: Vec<Node> = app.connect()?.all().await?;
     let about = nodes.into_iter().find(|node| node.name == name);

@@ -217,6 +217,7 @@ pub(crate) async fn issue_unpinned(
 
 /// Creates a token for a cluster that this command has just created. It can be used `uses` times, has the default
 /// lifetime, and pins no trust metadata.
+#[cfg_attr(target_os = "macos", expect(dead_code, reason = "only `dev` calls it"))]
 pub(crate) async fn issue_for(
     connection: &mut ApiConnection,
     role: Role,

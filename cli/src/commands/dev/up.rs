@@ -26,7 +26,7 @@ use futures::future::try_join_all;
 use super::{nodes, simulated};
 use crate::app::CliInvocation;
 use crate::client::join;
-use crate::commands::cluster::{InitArgs, JoinToken, create_cluster, join_token};
+use crate::commands::cluster::{InitArgs, create_cluster, join_token};
 use crate::commands::{login, node};
 use crate::error::{CliError, Code, Exit};
 use crate::output::ProgressDisplay;
@@ -296,7 +296,7 @@ async fn start_cluster(
 async fn join_node(
     directory: &ClusterDir,
     node: &DevNode,
-    join_token: &JoinToken,
+    join_token: &join_token::JoinToken,
     first: &DevNode,
     progress: &RefCell<ProgressDisplay<'_>>,
 ) -> Result<(), CliError> {
