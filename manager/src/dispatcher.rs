@@ -101,6 +101,9 @@ impl Dispatcher for DispatcherService {
         let context = self.context.clone();
         let caller = Principal::of(&request)?;
         let node = caller.node_and_key()?.0.node;
+        context
+            .provider_fence
+            .check(&context.replica.state(), node.as_bytes())?;
         let worker = ConnectedWorker {
             context,
             caller,
@@ -150,6 +153,10 @@ impl Dispatcher for DispatcherService {
 
     async fn renew(&self, request: Request<RenewRequest>) -> RpcResult<RenewResponse> {
         let caller = Principal::of(&request)?;
+        let (context, node) = (&self.context, caller.node_and_key()?.0.node);
+        context
+            .provider_fence
+            .check(&context.replica.state(), node.as_bytes())?;
         let renewed = self.enrollment.renew(&caller, request.into_inner()).await;
         renewed.map(Response::new)
     }

@@ -364,6 +364,7 @@ impl EnrollmentService {
             }
         })?;
         let node = proved.node;
+        context.provider_fence.check(&state, node.as_bytes())?;
         let presented = proved.certificate.key_id();
         // A manager being demoted re-enrolls with the role of the key that it proves; its record decides the
         // rest.
@@ -508,6 +509,7 @@ impl Enrollment for EnrollmentService {
         }
         let error = match proved {
             Ok(record) if record.quarantined_at == 0 => {
+                context.provider_fence.check(&state, &record.id)?;
                 if record.role().is_raft_member()
                     && check_addresses(std::slice::from_ref(&request.advertise)).is_ok()
                     && let Ok(node) = NodeId::try_from(record.id.as_slice())

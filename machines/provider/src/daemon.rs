@@ -5,7 +5,6 @@
 
 mod executor;
 mod ledger;
-mod managers;
 pub mod process;
 mod serve;
 pub(crate) mod service;
@@ -21,6 +20,7 @@ use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::{ClusterId, limits};
 
 use crate::host::cluster_file::ProviderSection;
+use crate::host::managers::ServedManagers;
 use crate::host::state::{ClusterStateDirectory, ProviderDirectory};
 
 const LOGIN_HINT: &str = "run 'bulkhead cluster up', or pass the token of 'bulkhead user create NAME --role provisioner' with --token-file";
@@ -45,6 +45,7 @@ pub async fn run(
         (Some(context), _) => context,
         (None, Some(path)) => {
             let token = input::read(path, limits::MAX_JOIN_TOKEN_BYTES, LOGIN_HINT)?;
+            ServedManagers::reset(&directory)?;
             log_in(&directory, &parse_token(token.text())?, None).await?
         }
         (None, None) => {

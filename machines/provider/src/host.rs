@@ -4,6 +4,7 @@ pub mod cluster_file;
 pub mod environment;
 pub mod image_records;
 pub mod image_store;
+pub(crate) mod managers;
 pub mod state;
 
 use crate::{GroupSettings, ProviderError};

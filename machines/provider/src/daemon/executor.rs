@@ -15,11 +15,10 @@ use tracing::{info, warn};
 use zeroize::Zeroizing;
 
 use super::ledger::{MachineLedger, OrderOutcome};
-use super::managers::{ManagerMachines, hosts_manager};
 use crate::config::ListingLag;
 use crate::host::cluster_file::ProviderSection;
 use crate::host::image_store::OsImageStore;
-use crate::host::state::{ClusterStateDirectory, ProviderDirectory, load, save};
+use crate::host::state::{ClusterStateDirectory, ProviderDirectory};
 use crate::host::{provider_error, settings_of};
 use crate::trust::os_image::OsImageIdentity;
 use crate::trust::provider::ProviderTrustStore;
@@ -30,7 +29,6 @@ use bulkhead_client::error::{ClientError, Code, ResultExt as _};
 use bulkhead_client::text;
 use bulkhead_client::trust::{pin_token, trust_pin_of};
 
-const MANAGERS_FILE: &str = "manager-machines.json";
 /// Age of an instance up to which its first join token leaves a machine enough time to boot.
 const TOKEN_REUSE_MS: i64 = 10 * 60_000;
 
@@ -38,7 +36,7 @@ const TOKEN_REUSE_MS: i64 = 10 * 60_000;
 #[derive(Debug)]
 pub(super) struct OrderExecutor {
     pub(super) credential: Arc<ClientCredential>,
-    directory: ProviderDirectory,
+    pub(super) directory: ProviderDirectory,
     driver: Arc<dyn Provider>,
     lag: ListingLag,
     stores: Vec<OsImageStore>,
@@ -76,16 +74,6 @@ impl OrderExecutor {
         ))
     }
 
-    pub(super) fn stored_managers(&self) -> Result<ManagerMachines, ClientError> {
-        Ok(load(&self.directory.path.join(MANAGERS_FILE))?.unwrap_or_default())
-    }
-
-    pub(super) fn store_managers(&self, managers: &ManagerMachines) {
-        if let Err(error) = save(&self.directory.path, MANAGERS_FILE, managers) {
-            warn!(error = %error.one_line(), "could not store which machines are managers");
-        }
-    }
-
     /// Starts a stopped manager without a quorum, if the last verified trust metadata allows its image.
     pub(super) async fn start_manager(&self, machine: Machine) -> OrderOutcome {
         let mut outcome = OrderOutcome {
@@ -110,26 +98,6 @@ impl OrderExecutor {
             }
         }
         outcome
-    }
-
-    /// Stops the machine of a replaced manager, unless the cluster still uses it. Returns its name if nothing is left to do.
-    pub(super) async fn stop_replaced_manager(&self, machine: Machine) -> Option<MachineName> {
-        let stop = async {
-            // The tasks of a worker must keep running. `group rejoin` restarts such a machine without its manager.
-            let is_used = self.directory.image_records().has_worker(&machine.name)?
-                || hosts_manager(machine.address, &self.credential.managers()?);
-            if !is_used {
-                let name = machine.name.clone();
-                self.call(move |driver| driver.stop(&name)).await?;
-                info!(machine = %machine.name, "stopped a manager that a restore or a recovery has replaced");
-            }
-            Ok::<(), ClientError>(())
-        };
-        if let Err(error) = stop.await {
-            warn!(machine = %machine.name, error = %error.one_line(), "could not stop a replaced manager; stop its machine yourself");
-            return None;
-        }
-        Some(machine.name)
     }
 
     /// Returns all machines of this provider.

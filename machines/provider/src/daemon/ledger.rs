@@ -260,18 +260,6 @@ impl MachineLedger {
         stopped
     }
 
-    /// Returns the machine if it is believed to run, and has no running operation.
-    pub(super) fn running_machine(&self, name: &str) -> Option<&Machine> {
-        let entry = self
-            .entries
-            .get(name)
-            .filter(|entry| !entry.operation.is_running)?;
-        entry
-            .tracker
-            .machine()
-            .filter(|machine| machine.state == MachineState::Running)
-    }
-
     /// Records the end of an operation.
     pub(super) fn finish(&mut self, outcome: OrderOutcome, now: Duration) {
         let Some(MachineEntry {

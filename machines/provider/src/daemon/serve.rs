@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use super::executor::OrderExecutor;
 use super::ledger::MachineLedger;
-use super::managers::ManagerMachines;
+use crate::host::managers::ServedManagers;
 use bulkhead_client::connection::follow_managers;
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::{ClientError, Code, ResultExt as _};
@@ -23,14 +23,16 @@ const TICK_INTERVAL: Duration = Duration::from_millis(250);
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which the provider pins the current trust metadata.
 const PIN_INTERVAL: Duration = Duration::from_secs(60);
-const STOP_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Serves until SIGTERM or SIGINT. The machines keep running.
 pub(super) async fn serve(executor: &OrderExecutor) -> Result<(), ClientError> {
     let terminate = signal(SignalKind::terminate());
     let mut terminate = terminate.or_error(Code::Internal, "SIGTERM", "check the limit on open files")?;
     let connection = ApiConnection::with_credential(executor.credential.clone())?;
-    let (ledger, managers) = (executor.recover_ledger()?, executor.stored_managers()?);
+    let (ledger, managers) = (
+        executor.recover_ledger()?,
+        ServedManagers::load(&executor.directory)?,
+    );
     info!(cluster = %executor.credential.cluster_id(), "the provider has started");
     tokio::select! {
         never = Box::pin(run(executor, connection, ledger, managers)) => match never {},
@@ -46,7 +48,7 @@ async fn run(
     executor: &OrderExecutor,
     connection: ApiConnection,
     mut ledger: MachineLedger,
-    mut managers: ManagerMachines,
+    mut managers: ServedManagers,
 ) -> Infallible {
     let started = Instant::now();
     let (mut listings, mut exchanges, mut operations) = (
@@ -55,7 +57,6 @@ async fn run(
         FuturesUnordered::new(),
     );
     let (mut idle_connection, mut report_at, mut last_error) = (Some(connection), Duration::ZERO, None);
-    let (mut stops, mut stop_at, mut stored) = (FuturesUnordered::new(), Duration::ZERO, managers.clone());
     loop {
         let now = started.elapsed();
         if listings.is_empty() && ledger.is_listing_due(now) {
@@ -64,27 +65,12 @@ async fn run(
         if let Some(connection) = idle_connection.take_if(|_| now >= report_at) {
             exchanges.push(exchange(connection, ledger.report()).map(move |exchanged| (now, exchanged)));
         }
-        for machine in ledger.start_stopped_managers(&managers.current, now) {
-            managers.record_start(machine.name.as_str());
+        for machine in ledger.start_stopped_managers(managers.machines.as_deref().unwrap_or_default(), now) {
             operations.push(executor.start_manager(machine).boxed_local());
-        }
-        if stops.is_empty() && now >= stop_at {
-            let replaced = managers.replaced();
-            for machine in replaced.iter().filter_map(|name| ledger.running_machine(name)) {
-                stops.push(executor.stop_replaced_manager(machine.clone()));
-            }
-        }
-        if managers != stored {
-            executor.store_managers(&managers);
-            stored.clone_from(&managers);
         }
         tokio::select! {
             () = sleep(TICK_INTERVAL) => {}
             Some(outcome) = operations.next() => ledger.finish(outcome, started.elapsed()),
-            Some(done) = stops.next() => match done {
-                Some(name) => managers.forget(name.as_str()),
-                None => stop_at = started.elapsed() + STOP_RETRY_DELAY,
-            },
             Some((began_at, listing)) = listings.next() => {
                 let listing = listing
                     .map_err(|error| error.reason().to_owned())
@@ -93,13 +79,15 @@ async fn run(
             }
             Some((reported_at, (connection, response))) = exchanges.next() => {
                 (idle_connection, report_at) = (Some(connection), started.elapsed() + SYNC_INTERVAL);
+                // The index in the next report tells the managers that their epoch is stored.
+                let response = response
+                    .and_then(|response| managers.accept(&executor.directory, &response).map(|()| response));
                 log_exchange(executor, &mut last_error, response.as_ref().err());
                 let Ok(response) = response else {
                     ledger.record_failed_report();
                     continue;
                 };
                 let epoch = response.epoch;
-                managers.update(epoch, &response.manager_machines);
                 for order in ledger.start_orders(response, reported_at, started.elapsed()) {
                     operations.push(executor.execute(order, epoch).boxed_local());
                 }

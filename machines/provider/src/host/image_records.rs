@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use crate::{CreateRequest, GroupSettings, Machine, MachineName, Provider, ProviderError};
 use bulkhead_os_builder::OsImageDirectory;
-use bulkhead_os_protocol::instance::{Enrollment, MachineRole};
+use bulkhead_os_protocol::instance::Enrollment;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -31,8 +31,6 @@ struct MachineImageRecord {
     image: Option<OsImageIdentity>,
     #[serde(default)]
     creation: CreationState,
-    #[serde(default)]
-    has_worker: bool,
     /// The token of a creation that has not succeeded. A machine may be booting with it nevertheless.
     join_token: Option<Zeroizing<String>>,
 }
@@ -92,11 +90,6 @@ impl MachineImageRecords {
         Ok(self.read(name)?.and_then(|record| record.join_token))
     }
 
-    /// Returns whether a manager's machine also runs a worker.
-    pub(crate) fn has_worker(&self, name: &MachineName) -> Result<bool, ClientError> {
-        Ok(self.read(name)?.is_some_and(|record| record.has_worker))
-    }
-
     fn read(&self, name: &MachineName) -> Result<Option<MachineImageRecord>, ClientError> {
         load(&self.path.join(name.as_str()))
     }
@@ -138,10 +131,6 @@ impl Provider for ImageRecordingDriver {
         let mut record = MachineImageRecord {
             image: request.image.map(OsImageIdentity::of),
             creation: CreationState::Running,
-            has_worker: match config.role {
-                MachineRole::Worker | MachineRole::Both => true,
-                MachineRole::Manager => false,
-            },
             join_token: match &config.enrollment {
                 Enrollment::JoinToken(token) => Some(token.clone()),
                 Enrollment::Bootstrap(_) => None,

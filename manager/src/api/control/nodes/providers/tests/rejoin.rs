@@ -5,6 +5,8 @@ use bulkhead_proto::wire::{NodeStatus, RejoinWorkers, UpdateGroupRequest};
 use bulkhead_raft::state::delete;
 
 use super::*;
+use crate::recovery::new_epoch::{apply, first_index};
+use crate::recovery::provider_fence::ProviderFence;
 
 impl ProviderTestCluster {
     /// Starts a cluster whose instance has joined, and whose node is down.
@@ -177,4 +179,48 @@ async fn only_the_instance_token_of_a_rejoin_is_marked() {
     let cluster = ProviderTestCluster::with_down_worker().await;
     cluster.rejoin().await.expect("it is down");
     assert!(is_marked(&claim(&cluster.cloud).await.expect("requested")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_of_a_suspended_group_enters_a_new_epoch_only_after_its_provider() {
+    let cluster = ProviderTestCluster::with_down_worker().await;
+    let (fence, node) = (ProviderFence::default(), cluster.node());
+    let waits = |epoch| {
+        let state = cluster.manager.replica.state();
+        fence.awaited_provider(&state, epoch, &node.id).is_some()
+    };
+    assert!(!waits(2));
+    cluster.edit_group(|group| group.suspended = true).await;
+    fence.record("other", first_index(2));
+    fence.record("cloud", first_index(2) - 1);
+    assert_eq!([1, 2, 3].map(waits), [false, true, true]);
+    fence.record("cloud", first_index(2));
+    assert_eq!([1, 2, 3].map(waits), [false, false, true]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_that_has_joined_in_the_new_epoch_does_not_wait_for_its_provider() {
+    let cluster = ProviderTestCluster::start().await;
+    cluster.edit_group(|group| group.suspended = true).await;
+    let node = Node {
+        id: vec![9; 16],
+        name: NAME.into(),
+        role: wire::Role::Worker.into(),
+        ..Default::default()
+    };
+    let instance = Instance {
+        node_id: node.id.clone(),
+        ..cluster.instance()
+    };
+    let join = wire::Transaction {
+        feature_version: bulkhead_raft::state::FEATURE_VERSION,
+        at: cluster.manager.now_ms(),
+        changes: vec![create(node), replace(instance)],
+        ..Default::default()
+    };
+    let mut state = cluster.manager.replica.state();
+    apply(&mut state, first_index(2), &join).expect("valid");
+    let fence = ProviderFence::default();
+    assert_eq!(fence.awaited_provider(&state, 2, &[9; 16]), None);
+    assert_eq!(fence.awaited_provider(&state, 3, &[9; 16]), Some("cloud"));
 }
