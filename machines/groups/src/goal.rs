@@ -4,8 +4,8 @@
 
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
-    Group, GroupSpec, GroupUpdatePolicy, Instance, InstancePhase, InstanceTemplate, MachineState, NodeStatus,
-    Role, UpdateState,
+    Group, GroupSpec, GroupUpdatePolicy, Instance, InstancePhase, InstanceTemplate, MachineState, Node,
+    NodeStatus, Role, UpdateState,
 };
 
 use crate::bugs::{PlannerBug, is_injected};
@@ -48,6 +48,18 @@ pub fn may_receive_volumes(group: &Group, source: &Instance, destination: &Insta
         .template
         .as_ref()
         .is_some_and(|actual| allowed.any(|template| template.provider == actual.provider))
+}
+
+/// Returns whether the stopped machine of `instance` may be started. `nodes` must include those of the instance.
+///
+/// A machine with a node in quarantine is not trusted, and its disk is evidence. A removed manager may be of an earlier epoch.
+pub fn may_start<'a>(instance: &Instance, nodes: impl IntoIterator<Item = &'a Node>) -> bool {
+    let is_own = |node: &&Node| node.id == instance.node_id || node.id == instance.worker_node_id;
+    let own = Vec::from_iter(nodes.into_iter().filter(is_own));
+    let is_removed_manager = !instance.has_worker() && !instance.node_id.is_empty() && own.is_empty();
+    instance.phase() != InstancePhase::Destroying
+        && !is_removed_manager
+        && own.iter().all(|node| node.quarantined_at == 0)
 }
 
 /// The reason why a ready instance must be replaced.

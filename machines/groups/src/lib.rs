@@ -16,7 +16,7 @@ mod step;
 
 pub use change::{commit, new_group, rollback, scale};
 pub use failed_move::{is_move_abandoned, without_failed_moves};
-pub use goal::{due_at, has_given_up, is_outdated, may_receive_volumes};
+pub use goal::{due_at, has_given_up, is_outdated, may_receive_volumes, may_start};
 pub use planner::{first_instance, plan};
 pub use preview::preview;
 pub use snapshot::{ClusterSnapshot, ManagerSnapshot, NodeSnapshot, VolumeSnapshot};

@@ -16,7 +16,7 @@ use bulkhead_os_protocol::instance::InstanceConfig;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-pub use self::restart::ImageCheck;
+pub use self::restart::{ImageCheck, MachineSelection};
 pub use self::server::serve;
 use crate::GroupSettings;
 use crate::host::cluster_file::ProviderSection;
@@ -62,8 +62,8 @@ pub enum ControlRequest {
     ObserveMachine(String),
     /// Reports the console output of the machine with this name, and destroys it.
     DiscardMachine(String),
-    /// Starts the stopped machines.
-    StartMachines(ImageCheck),
+    /// Starts the selected machines that are stopped.
+    StartMachines(MachineSelection, ImageCheck),
     /// Replaces the provider's credential, with this login token.
     LogIn(Zeroizing<String>),
     /// Adds addresses of managers to the provider's context, if it has one.

@@ -14,10 +14,10 @@ use bulkhead_identity::enrollment::join::JoinError;
 use bulkhead_identity::user::{BootstrapSecret, fetch_bootstrap_token};
 use bulkhead_os_protocol::instance::{BootstrapConfig, Enrollment, InstanceConfig, MachineRole};
 use bulkhead_proto::wire::{
-    CreateLoginTokenRequest, CreateUserRequest, Group, Node, Role, RoleBinding, User, UserRole,
+    CreateLoginTokenRequest, CreateUserRequest, Group, Instance, Node, Role, RoleBinding, User, UserRole,
 };
 use bulkhead_proto::{ClusterId, limits};
-use bulkhead_providers::control::{ControlRequest, ImageCheck, MachineObservation};
+use bulkhead_providers::control::{ControlRequest, ImageCheck, MachineObservation, MachineSelection};
 use clap::Args;
 use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
@@ -108,11 +108,9 @@ pub(super) async fn run(args: &ClusterUpArgs, app: &mut CliInvocation<'_>) -> Re
         provider
             .execute(app, ControlRequest::AddManagers(context.managers()?))
             .await?;
-        if has_context {
-            provider
-                .execute(app, ControlRequest::StartMachines(image_check))
-                .await?;
-        }
+    }
+    if has_context {
+        Box::pin(start_machines(app, &file, &mut providers, image_check)).await?;
     }
 
     let mut connection = Box::pin(wait_for_quorum(app, join_timeout(managers))).await?;
@@ -156,6 +154,48 @@ pub(super) async fn run(args: &ClusterUpArgs, app: &mut CliInvocation<'_>) -> Re
         ));
     }
     Ok(())
+}
+
+/// Starts the stopped machines. Without a quorum, the managers start first, because only they know which others may.
+async fn start_machines(
+    app: &mut CliInvocation<'_>,
+    file: &ClusterFile,
+    providers: &mut [ProviderSession],
+    check: ImageCheck,
+) -> Result<(), CliError> {
+    let attempt = timeout(ATTEMPT_TIMEOUT, Box::pin(startable_machines(app, Duration::ZERO))).await;
+    let names = if let Ok(Ok(names)) = attempt {
+        names
+    } else {
+        let groups = file
+            .groups
+            .iter()
+            .filter(|group| group.spec.role() == Role::Manager);
+        let groups = Vec::from_iter(groups.map(|group| group.name.clone()));
+        let selection = MachineSelection::Managers { groups };
+        for provider in &mut *providers {
+            provider
+                .execute(app, ControlRequest::StartMachines(selection.clone(), check))
+                .await?;
+        }
+        Box::pin(startable_machines(app, join_timeout(first_group(file)?))).await?
+    };
+    for provider in providers {
+        let selection = MachineSelection::Named(names.clone());
+        provider
+            .execute(app, ControlRequest::StartMachines(selection, check))
+            .await?;
+    }
+    Ok(())
+}
+
+/// Waits for a quorum, and returns the names of the machines that may be started.
+async fn startable_machines(app: &CliInvocation<'_>, within: Duration) -> Result<Vec<String>, CliError> {
+    let mut connection = Box::pin(wait_for_quorum(app, within)).await?;
+    let mut instances: Vec<Instance> = connection.all().await?;
+    let nodes: Vec<Node> = connection.all().await?;
+    instances.retain(|instance| bulkhead_groups::may_start(instance, &nodes));
+    Ok(instances.into_iter().map(|instance| instance.name).collect())
 }
 
 /// Returns the group of the first manager.

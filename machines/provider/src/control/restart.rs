@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use super::ControlResponse::{Info, Warning};
 use super::server::{ProviderHost, send};
+use crate::host::managers::ServedManagers;
 use crate::trust::provider::ProviderTrustStore;
 use crate::{CreateRequest, MachineState};
 
@@ -22,15 +23,50 @@ pub enum ImageCheck {
     Skip,
 }
 
-/// Starts the stopped machines whose images the trust metadata allows. Fails if it denies all machines of the provider.
+/// The machines that may be started. The cluster's state decides that, because only it knows of a quarantine.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum MachineSelection {
+    /// Those that the managers have last named for a quorum. If they never have, those of these groups.
+    Managers { groups: Vec<String> },
+    /// Those that the current state allows.
+    Named(Vec<String>),
+}
+
+impl MachineSelection {
+    fn includes(&self, name: &str, managers: Option<&[String]>) -> bool {
+        match (self, managers) {
+            (Self::Named(names), _) => names.iter().any(|allowed| allowed == name),
+            (Self::Managers { .. }, Some(names)) => names.iter().any(|allowed| allowed == name),
+            (Self::Managers { groups }, None) => name
+                .rsplit_once('-')
+                .is_some_and(|(own, _)| groups.iter().any(|group| group == own)),
+        }
+    }
+}
+
+/// Starts the selected machines whose images the trust metadata allows. Fails if it denies all of them.
 pub(super) async fn start_stopped_machines(
     host: &ProviderHost,
+    selection: &MachineSelection,
     check: ImageCheck,
 ) -> Result<(), ClientError> {
     let (provider, section) = (&host.provider, host.provider.required_section()?);
     let failed = |error| host.failed(&error);
     let (driver, trust) = (host.driver(&section)?, provider.trust(&section, host.cluster)?);
-    let machines = driver.list().map_err(failed)?;
+    let managers = ServedManagers::load(provider)?.machines;
+    let mut machines = Vec::new();
+    for machine in driver.list().map_err(failed)? {
+        let name = machine.name.as_str();
+        if selection.includes(name, managers.as_deref()) {
+            machines.push(machine);
+        } else if machine.state == MachineState::Stopped && selection.includes(name, None) {
+            let path = ServedManagers::path(provider);
+            send(&Info(format!(
+                "{name} is in quarantine or no longer a manager; if no quorum forms without it and you trust it, delete {}",
+                path.display()
+            )));
+        }
+    }
     let stopped = Vec::from_iter(
         machines
             .iter()
@@ -98,4 +134,26 @@ async fn newest_metadata(
         provider.name
     )));
     trust.last_verified()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_machines_that_the_cluster_allows_are_selected() {
+        let managers = MachineSelection::Managers {
+            groups: vec!["main".to_owned()],
+        };
+        let named = MachineSelection::Named(vec!["main-web-c".to_owned()]);
+        let stored = ["main-a".to_owned()];
+        for (selection, stored, expected) in [
+            (&managers, Some(&stored[..]), [true, false, false]),
+            (&managers, None, [true, true, false]),
+            (&named, Some(&stored[..]), [false, false, true]),
+        ] {
+            let selected = ["main-a", "main-b", "main-web-c"].map(|name| selection.includes(name, stored));
+            assert_eq!(selected, expected, "{selection:?}");
+        }
+    }
 }

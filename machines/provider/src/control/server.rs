@@ -130,8 +130,8 @@ impl ProviderHost {
                 encode(Ok(observe(&driver, machine)))
             }
             ControlRequest::DiscardMachine(name) => encode(self.discard_machine(&name)),
-            ControlRequest::StartMachines(check) => {
-                encode(Box::pin(start_stopped_machines(self, check)).await)
+            ControlRequest::StartMachines(selection, check) => {
+                encode(Box::pin(start_stopped_machines(self, &selection, check)).await)
             }
             ControlRequest::LogIn(token) => encode(Box::pin(self.replace_credential(&token)).await),
             ControlRequest::AddManagers(addresses) => encode(

@@ -4,6 +4,7 @@
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
+use bulkhead_groups::may_start;
 use bulkhead_proto::wire::{
     AuditAction, Group, Instance, InstancePhase, JoinToken, Kind, MachineAction, MachineOrder, MachineState,
     MachineStatus, Node, NodeStatus, Volume,
@@ -13,8 +14,8 @@ use bulkhead_raft::state::State;
 use prost::Message as _;
 
 use super::super::groups::{nodes_of, rejoin};
-use super::is_served_by;
 use super::reports::MachineInventory;
+use super::{active_group, is_served_by};
 
 /// Maximum size of the orders in one response. Further orders follow once these are done.
 const MAX_ORDER_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
@@ -51,20 +52,27 @@ pub(super) fn plan(state: &State, inventory: &MachineInventory<'_>) -> Vec<Machi
 
 /// Returns the names of the provider's machines whose nodes are not ready.
 pub(super) fn suspect_machines(state: &State, provider: &str) -> Vec<String> {
-    machines_whose_node(state, provider, |node| node.status() != NodeStatus::Ready)
-}
-
-/// Returns the names of the provider's machines that a quorum may need.
-pub(super) fn manager_machines(state: &State, provider: &str) -> Vec<String> {
-    machines_whose_node(state, provider, |node| {
-        node.role().is_raft_member() && node.quarantined_at == 0
+    machine_names(state, provider, |instance| {
+        nodes_of(state, instance).any(|node| node.status() != NodeStatus::Ready)
     })
 }
 
-fn machines_whose_node(state: &State, provider: &str, matches: impl Fn(&Node) -> bool) -> Vec<String> {
+/// Returns the names of the provider's machines that a quorum may need, and that may be started.
+pub(super) fn manager_machines(state: &State, provider: &str) -> Vec<String> {
+    machine_names(state, provider, |instance| {
+        // It can become a voter before the provider's next report.
+        let is_joining = instance.role().is_raft_member()
+            && instance.node_id.is_empty()
+            && active_group(state, instance).is_some();
+        let is_member = nodes_of(state, instance).any(|node| node.role().is_raft_member());
+        (is_joining || is_member) && may_start(instance, nodes_of(state, instance))
+    })
+}
+
+fn machine_names(state: &State, provider: &str, matches: impl Fn(&Instance) -> bool) -> Vec<String> {
     let instances = state
         .all::<Instance>()
-        .filter(|instance| is_served_by(instance, provider) && nodes_of(state, instance).any(&matches));
+        .filter(|instance| is_served_by(instance, provider) && matches(instance));
     instances.map(|instance| instance.name.clone()).collect()
 }
 
@@ -124,8 +132,7 @@ fn choose_action(state: &State, instance: &Instance, machine: MachineState) -> O
         (InstancePhase::Pending | InstancePhase::Starting, MachineState::Unspecified) => {
             instance.node_id.is_empty().then_some(MachineAction::Create)
         }
-        // The machine is not trusted, and its disk is evidence.
-        (_, MachineState::Stopped) if nodes().any(|node| node.quarantined_at != 0) => None,
+        (_, MachineState::Stopped) if !may_start(instance, nodes()) => None,
         (InstancePhase::Retained, MachineState::Stopped) => Some(MachineAction::Start),
         (_, MachineState::Stopped) => holds_volume().then_some(MachineAction::Start),
         (_, MachineState::Unspecified | MachineState::Running) => None,

@@ -66,3 +66,13 @@ async fn worker_cannot_join_with_another_image_or_after_its_machine_was_given_up
     cluster.set_image().await;
     assert_eq!(cluster.join(&token, NAME).await, Err(Some(Code::OsImageDenied)));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn voter_whose_worker_is_in_quarantine_is_not_started_without_a_quorum() {
+    let (cluster, token) = cluster_with_manager().await;
+    cluster.join(&token, NAME).await.expect("admitted");
+    let startable = || orders::manager_machines(&cluster.manager.replica.state(), "cloud");
+    assert_eq!(startable(), [NAME]);
+    cluster.edit_node(|node| node.quarantined_at = 1).await;
+    assert!(startable().is_empty());
+}
