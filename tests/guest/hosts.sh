@@ -137,7 +137,7 @@ END
 }
 
 purge_package() {
-    on -n "$1" dpkg --purge bulkhead
+    on -n "$1" '! systemd-run --quiet --wait --unit bulkhead-failed false && dpkg --purge bulkhead'
     expect_no_traces "$1"
 }
 

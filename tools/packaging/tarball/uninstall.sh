@@ -52,4 +52,8 @@ if [ "$*" = --purge ]; then
     [ ! -d /run/bulkhead ] || find /run/bulkhead -depth -type d -empty -delete
     ! getent passwd bulkhead-manager >/dev/null || userdel bulkhead-manager
 fi
-[ ! -d /run/systemd/system ] || systemctl daemon-reload
+if [ -d /run/systemd/system ]; then
+    systemctl daemon-reload
+    # systemd keeps listing a failed unit after its file is gone.
+    systemctl reset-failed 'bulkhead-*' || true
+fi
