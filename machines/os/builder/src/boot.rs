@@ -238,8 +238,16 @@ fn read_package(source: &PinnedFile, hint: &'static str) -> Result<Package, Buil
 /// Returns the hardened command line, followed by `extra`.
 fn build_cmdline(extra: &[String]) -> Result<String, BuildProblem> {
     let problem = |reason: String| BuildProblem::new(None, reason, "correct 'kernel.cmdline'");
-    // The kernel treats `-` and `_` in a name as the same.
-    let name = |parameter: &str| parameter.split('=').next().unwrap_or_default().replace('-', "_");
+    // The kernel treats `-` and `_` in a name as the same, and has other spellings for some settings.
+    let name = |parameter: &str| {
+        let name = parameter.split('=').next().unwrap_or_default().replace('-', "_");
+        match name.as_str() {
+            "nopti" => "pti".to_owned(),
+            "mitigations" if parameter.ends_with("=off") => "pti".to_owned(),
+            "slab_merge" | "slub_merge" => "slab_nomerge".to_owned(),
+            _ => name,
+        }
+    };
     for parameter in extra {
         if !parameter
             .bytes()
@@ -276,9 +284,13 @@ mod tests {
     fn kernel_parameter_that_overrides_the_hardening_is_rejected() {
         let cmdline = |parameter: &str| build_cmdline(&[parameter.to_owned()]);
         assert!(cmdline("console=tty0").is_ok_and(|line| line.ends_with(" quiet console=tty0")));
+        assert!(cmdline("mitigations=auto,nosmt").is_ok());
         for parameter in [
             "lockdown=none",
             "init-on-free=0",
+            "nopti",
+            "mitigations=off",
+            "slab-merge",
             "a'b",
             "\"pti=off\"",
             &"a".repeat(MAX_CMDLINE_BYTES),
