@@ -15,7 +15,6 @@ use crate::auth::authz::Principal;
 use crate::keys::key_ring::KeyRing;
 use crate::metrics::ManagerMetrics;
 use crate::plan::AtomicChangeSet;
-use crate::recovery::provider_fence::ProviderFence;
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::proposer::RaftProposer;
 use crate::status_error::contention_error;
@@ -55,8 +54,6 @@ pub struct ManagerContext {
     pub clock: Arc<dyn Clock>,
     /// Tracks since when `clock` has run without a step.
     pub(crate) clock_steps: ClockStepDetector,
-    /// Tracks which providers serve the current epoch.
-    pub(crate) provider_fence: ProviderFence,
     /// The entropy source.
     pub entropy: Arc<dyn Entropy>,
     /// The client of `bulkhead-init`, if this manager runs under it.

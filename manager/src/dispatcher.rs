@@ -35,7 +35,7 @@ use crate::controllers::orchestrator::removal;
 use crate::enrollment::EnrollmentService;
 use crate::images::{self, ImageRegistry};
 use crate::plan::AtomicChangeSet;
-use crate::recovery;
+use crate::recovery::{self, provider_fence};
 use crate::replication::peers::PeerManagers;
 use crate::ticker::Ticker;
 use crate::workers::{assignments, ownership};
@@ -101,9 +101,7 @@ impl Dispatcher for DispatcherService {
         let context = self.context.clone();
         let caller = Principal::of(&request)?;
         let node = caller.node_and_key()?.0.node;
-        context
-            .provider_fence
-            .check(&context.replica.state(), node.as_bytes())?;
+        provider_fence::check(&context.replica.state(), node.as_bytes())?;
         let worker = ConnectedWorker {
             context,
             caller,
@@ -154,9 +152,7 @@ impl Dispatcher for DispatcherService {
     async fn renew(&self, request: Request<RenewRequest>) -> RpcResult<RenewResponse> {
         let caller = Principal::of(&request)?;
         let (context, node) = (&self.context, caller.node_and_key()?.0.node);
-        context
-            .provider_fence
-            .check(&context.replica.state(), node.as_bytes())?;
+        provider_fence::check(&context.replica.state(), node.as_bytes())?;
         let renewed = self.enrollment.renew(&caller, request.into_inner()).await;
         renewed.map(Response::new)
     }

@@ -37,6 +37,7 @@ use crate::context::{MAX_CONFLICT_ATTEMPTS, ManagerContext};
 use crate::keys::autolock;
 use crate::plan::AtomicChangeSet;
 use crate::queries;
+use crate::recovery::provider_fence;
 use crate::replication::address_book::ManagerAddressBook;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::{contention_error, denied, error_status, failed_precondition, internal, invalid};
@@ -364,7 +365,7 @@ impl EnrollmentService {
             }
         })?;
         let node = proved.node;
-        context.provider_fence.check(&state, node.as_bytes())?;
+        provider_fence::check(&state, node.as_bytes())?;
         let presented = proved.certificate.key_id();
         // A manager being demoted re-enrolls with the role of the key that it proves; its record decides the
         // rest.
@@ -509,7 +510,7 @@ impl Enrollment for EnrollmentService {
         }
         let error = match proved {
             Ok(record) if record.quarantined_at == 0 => {
-                context.provider_fence.check(&state, &record.id)?;
+                provider_fence::check(&state, &record.id)?;
                 if record.role().is_raft_member()
                     && check_addresses(std::slice::from_ref(&request.advertise)).is_ok()
                     && let Ok(node) = NodeId::try_from(record.id.as_slice())

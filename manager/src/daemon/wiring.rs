@@ -92,7 +92,6 @@ impl ManagerComponents {
                 notes: audit::AuditBuffer::default(),
                 audit_forwarding: Default::default(),
                 clock_steps: Default::default(),
-                provider_fence: Default::default(),
                 metrics: Arc::new(ManagerMetrics::new(environment.data.clone())),
                 init: environment.init.clone(),
                 replica,

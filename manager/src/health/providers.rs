@@ -52,6 +52,11 @@ fn outage(observed: &Observation, name: &str, needed_since: i64) -> Option<Condi
     if observed.has_lasted(since, CONTACT_GRACE_MS) {
         let contact = match (user, status) {
             (None, _) => "its user has been removed".to_owned(),
+            (Some(_), None) if observed.state.cluster().is_some_and(|cluster| cluster.epoch > 1) => {
+                "it has not connected since the restore or recovery, and may need a new login token; the workers of its \
+                 suspended groups wait for it"
+                    .to_owned()
+            }
             (Some(_), None) => "it has never connected".to_owned(),
             (Some(_), Some(_)) => format!("its last contact was {}", relative_time(since, observed.now_ms)),
         };

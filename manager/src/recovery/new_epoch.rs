@@ -13,7 +13,9 @@ use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::selector::ObjectSelector;
-use bulkhead_proto::wire::{self, Change, Cluster, Group, Node, NodeStatus, Transaction, User, Volume};
+use bulkhead_proto::wire::{
+    self, Change, Cluster, Group, Node, NodeStatus, Transaction, User, UserRole, Volume,
+};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{FatalApplyError, IntoObject, State, create, delete, replace};
 use bulkhead_raft::transport::INDEXES_PER_EPOCH;
@@ -144,7 +146,7 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
         })
     }));
     for user in from.all::<User>() {
-        let kept = without_revoked_access(user, &forgotten_users);
+        let kept = without_revoked_access(user, &forgotten_users, &options);
         if forgotten_users.iter().any(|forgotten| forgotten.id == user.id) {
             changes.push(delete(user));
         } else if kept != *user {
@@ -253,10 +255,18 @@ fn reset_worker_statuses(state: &State, forgotten: &[&Node], now_ms: i64) -> Vec
 }
 
 /// Returns `user` without its login tokens, and without the credentials from a forgotten user that expires. These would
-/// otherwise lose their expiry.
-fn without_revoked_access(user: &User, forgotten: &[&User]) -> User {
+/// otherwise lose their expiry. A provider must report again, and after a restore with a new key: see [`super::provider_fence`].
+fn without_revoked_access(user: &User, forgotten: &[&User], options: &ClusterRecoveryOptions<'_>) -> User {
     let mut kept = user.clone();
     kept.login_tokens.clear();
+    kept.provider_status = None;
+    let is_provider = user
+        .bindings
+        .iter()
+        .any(|binding| binding.role() == UserRole::Provisioner);
+    if is_provider && options.keep.is_none() {
+        kept.credentials.clear();
+    }
     for issuer in forgotten.iter().filter(|issuer| issuer.expires_at != 0) {
         kept.credentials
             .retain(|credential| !credential.issued_by.contains(&issuer.id));
@@ -658,6 +668,43 @@ mod tests {
         assert_eq!(machine(&state), one_node);
         let with_both_roles = InitialCluster { state, ..initial };
         assert_eq!(machine(&restore(&with_both_roles, false)), one_node);
+    }
+
+    #[test]
+    fn new_epoch_forgets_the_contact_of_a_provider_and_a_restore_also_revokes_its_key() {
+        let mut initial = fixture();
+        let user = |n: u8, name: &str, role| User {
+            id: vec![n; 16],
+            name: name.into(),
+            bindings: vec![wire::RoleBinding::new(role, "")],
+            credentials: vec![wire::UserCredential {
+                key_id: vec![n; 32],
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let provider = User {
+            provider_status: Some(wire::ProviderStatus::default()),
+            ..user(30, "cloud", UserRole::Provisioner)
+        };
+        let users = vec![create(provider), create(user(31, "viewer", UserRole::Viewer))];
+        apply(&mut initial.state, 21, users);
+        for (keep, provider_keys) in [(Some(initial.node), 1), (None, 0)] {
+            let options = ClusterRecoveryOptions {
+                keep,
+                ..epoch_options(&initial, &[])
+            };
+            let outcome = start_new_epoch(&initial.state, options, |_| {
+                Ok(vec![recovering_manager(&initial)])
+            });
+            let state = outcome.expect("recovered").state;
+            let [provider, viewer] = ["cloud", "viewer"].map(|name| state.named::<User>(name).expect("kept"));
+            assert_eq!(provider.provider_status, None);
+            assert_eq!(
+                (provider.credentials.len(), viewer.credentials.len()),
+                (provider_keys, 1)
+            );
+        }
     }
 
     #[test]

@@ -170,6 +170,7 @@ pub(crate) async fn restore(
          has been rotated, in about a minute, run 'sudo bulkhead join TOKEN' on it, with a token from 'bulkhead cluster join-token create \
          --role worker --for-node NAME'. For the workers of a node group, run 'bulkhead group rejoin GROUP' instead",
     );
+    app.info("the workers of a node group return only after its provider has logged in again: 'bulkhead user token PROVIDER'");
     app.info(
         "next: a root CA rotation starts automatically ('bulkhead ca status'); create a backup when \
      it is complete,",

@@ -1,9 +1,10 @@
 //! The provider's loop. It lists the machines, reports them and executes orders concurrently, when the ledger says so.
 
+use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use bulkhead_proto::wire::{SyncMachinesRequest, SyncMachinesResponse};
+use bulkhead_proto::wire::{GetClusterStatusRequest, SyncMachinesRequest, SyncMachinesResponse};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::signal::unix::{SignalKind, signal};
@@ -13,6 +14,7 @@ use tracing::{info, warn};
 use super::executor::OrderExecutor;
 use super::ledger::MachineLedger;
 use crate::host::managers::ServedManagers;
+use crate::host::state::ProviderDirectory;
 use bulkhead_client::connection::follow_managers;
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::{ClientError, Code, ResultExt as _};
@@ -31,11 +33,11 @@ pub(super) async fn serve(executor: &OrderExecutor) -> Result<(), ClientError> {
     let connection = ApiConnection::with_credential(executor.credential.clone())?;
     let (ledger, managers) = (
         executor.recover_ledger()?,
-        ServedManagers::load(&executor.directory)?,
+        RefCell::new(ServedManagers::load(&executor.directory)?),
     );
     info!(cluster = %executor.credential.cluster_id(), "the provider has started");
     tokio::select! {
-        never = Box::pin(run(executor, connection, ledger, managers)) => match never {},
+        never = Box::pin(run(executor, connection, ledger, &managers)) => match never {},
         never = keep_pin_current(executor) => match never {},
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
@@ -48,7 +50,7 @@ async fn run(
     executor: &OrderExecutor,
     connection: ApiConnection,
     mut ledger: MachineLedger,
-    mut managers: ServedManagers,
+    managers: &RefCell<ServedManagers>,
 ) -> Infallible {
     let started = Instant::now();
     let (mut listings, mut exchanges, mut operations) = (
@@ -63,9 +65,11 @@ async fn run(
             listings.push(executor.list().map(move |listing| (now, listing)));
         }
         if let Some(connection) = idle_connection.take_if(|_| now >= report_at) {
-            exchanges.push(exchange(connection, ledger.report()).map(move |exchanged| (now, exchanged)));
+            let exchanging = exchange(connection, ledger.report(), &executor.directory, managers);
+            exchanges.push(exchanging.map(move |exchanged| (now, exchanged)));
         }
-        for machine in ledger.start_stopped_managers(managers.machines.as_deref().unwrap_or_default(), now) {
+        let names = managers.borrow().machines.clone().unwrap_or_default();
+        for machine in ledger.start_stopped_managers(&names, now) {
             operations.push(executor.start_manager(machine).boxed_local());
         }
         tokio::select! {
@@ -79,9 +83,6 @@ async fn run(
             }
             Some((reported_at, (connection, response))) = exchanges.next() => {
                 (idle_connection, report_at) = (Some(connection), started.elapsed() + SYNC_INTERVAL);
-                // The index in the next report tells the managers that their epoch is stored.
-                let response = response
-                    .and_then(|response| managers.accept(&executor.directory, &response).map(|()| response));
                 log_exchange(executor, &mut last_error, response.as_ref().err());
                 let Ok(response) = response else {
                     ledger.record_failed_report();
@@ -97,14 +98,35 @@ async fn run(
 }
 
 /// Sends a report, and returns the connection with the response.
+///
+/// Each attempt first stores the epoch of its manager, which takes a report as proof that earlier epochs are ignored.
 async fn exchange(
     mut connection: ApiConnection,
     mut report: SyncMachinesRequest,
+    directory: &ProviderDirectory,
+    managers: &RefCell<ServedManagers>,
 ) -> (ApiConnection, Result<SyncMachinesResponse, ClientError>) {
     report.request_id = text::new_id().to_vec();
-    let response = match follow_managers(&mut connection) {
-        Ok(()) => Box::pin(connection.change("machines", report, Control::sync_machines)).await,
-        Err(error) => Err(error),
+    if let Err(error) = follow_managers(&mut connection) {
+        return (connection, Err(error));
+    }
+    let attempt = async |control: &mut Control, report: SyncMachinesRequest| {
+        let status = control.get_cluster_status(GetClusterStatusRequest {}).await?;
+        let entered = managers.borrow_mut().enter(directory, status.get_ref().epoch);
+        match entered {
+            Ok(()) => control
+                .sync_machines(report)
+                .await
+                .map(|response| response.map(Ok)),
+            Err(error) => Ok(status.map(|_| Err(error))),
+        }
+    };
+    let response = match Box::pin(connection.change("machines", report, attempt)).await {
+        Ok(Ok(response)) => managers
+            .borrow_mut()
+            .accept(directory, &response)
+            .map(|()| response),
+        Ok(Err(error)) | Err(error) => Err(error),
     };
     (connection, response)
 }

@@ -35,17 +35,26 @@ impl ServedManagers {
         Self::load(directory)?.store(directory, 0, &[])
     }
 
+    /// Stores the epoch of a manager. If this fails, the provider must not report to that manager.
+    pub(crate) fn enter(&mut self, directory: &ProviderDirectory, epoch: u64) -> Result<(), ClientError> {
+        if epoch < self.epoch {
+            let reason = "a restore or a recovery has replaced the managers that respond";
+            let help = "stop their machines; if they are the current ones, delete the provider's credential, and pass a new login token with --token-file";
+            return Err(ClientError::new(Code::Conflict, "managers", reason, help));
+        }
+        if epoch > self.epoch {
+            self.store(directory, epoch, &[])?;
+        }
+        Ok(())
+    }
+
     /// Stores the managers of a response. If this fails, the provider must not act on the response.
     pub(crate) fn accept(
         &mut self,
         directory: &ProviderDirectory,
         response: &SyncMachinesResponse,
     ) -> Result<(), ClientError> {
-        if response.epoch < self.epoch {
-            let reason = "a restore or a recovery has replaced the managers that respond";
-            let help = "stop their machines; if they are the current ones, delete the provider's credential, and pass a new login token with --token-file";
-            return Err(ClientError::new(Code::Conflict, "managers", reason, help));
-        }
+        self.enter(directory, response.epoch)?;
         self.store(directory, response.epoch, &response.manager_machines)
     }
 
@@ -88,7 +97,11 @@ mod tests {
         };
         assert!(accepts(1, ""));
         assert_eq!(stored().machines, None);
-        assert!(accepts(1, "old") && accepts(2, ""));
+        assert!(accepts(1, "old"));
+        stored().enter(&directory, 1).expect("the same epoch");
+        assert_eq!(stored().machines, Some(vec!["old".to_owned()]));
+        // The response to the first report in the new epoch is lost.
+        stored().enter(&directory, 2).expect("a later epoch");
         assert!(!accepts(1, "old"));
         assert_eq!(stored().machines, Some(Vec::new()));
         ServedManagers::reset(&directory).expect("writable");

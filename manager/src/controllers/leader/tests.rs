@@ -91,7 +91,6 @@ impl TestLeader {
             notes: audit::AuditBuffer::default(),
             audit_forwarding: Default::default(),
             clock_steps: Default::default(),
-            provider_fence: Default::default(),
             metrics: Arc::new(crate::metrics::ManagerMetrics::new(Default::default())),
             replica,
             proposer,

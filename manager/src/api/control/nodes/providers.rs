@@ -117,9 +117,6 @@ impl ControlService {
         {
             return Err(stale_replica_error());
         }
-        context
-            .provider_fence
-            .record(inventory.provider, request.seen_index);
         if context.replica.sole_member_log().is_some() {
             let plan = |state: &State| {
                 let unwitnessed = inventory.unwitnessed(state, |instance| {

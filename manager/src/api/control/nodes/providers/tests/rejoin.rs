@@ -6,7 +6,7 @@ use bulkhead_raft::state::delete;
 
 use super::*;
 use crate::recovery::new_epoch::{apply, first_index};
-use crate::recovery::provider_fence::ProviderFence;
+use crate::recovery::provider_fence::awaited_provider;
 
 impl ProviderTestCluster {
     /// Starts a cluster whose instance has joined, and whose node is down.
@@ -184,18 +184,26 @@ async fn only_the_instance_token_of_a_rejoin_is_marked() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_of_a_suspended_group_enters_a_new_epoch_only_after_its_provider() {
     let cluster = ProviderTestCluster::with_down_worker().await;
-    let (fence, node) = (ProviderFence::default(), cluster.node());
+    let node = cluster.node();
     let waits = |epoch| {
         let state = cluster.manager.replica.state();
-        fence.awaited_provider(&state, epoch, &node.id).is_some()
+        awaited_provider(&state, epoch, &node.id).is_some()
     };
     assert!(!waits(2));
     cluster.edit_group(|group| group.suspended = true).await;
-    fence.record("other", first_index(2));
-    fence.record("cloud", first_index(2) - 1);
-    assert_eq!([1, 2, 3].map(waits), [false, true, true]);
-    fence.record("cloud", first_index(2));
-    assert_eq!([1, 2, 3].map(waits), [false, false, true]);
+    cluster.sync(&cluster.other, Vec::new()).await;
+    assert_eq!([1, 2].map(waits), [false, true]);
+    let without_listing = SyncMachinesRequest {
+        listing_error: "the cloud's API is down".into(),
+        ..Default::default()
+    };
+    let mut provider = cluster.cloud.clone();
+    let status = provider
+        .get_cluster_status(wire::GetClusterStatusRequest {})
+        .await;
+    assert_eq!(status.expect("allowed").get_ref().epoch, 1);
+    provider.sync_machines(without_listing).await.expect("allowed");
+    assert!(!waits(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -220,7 +228,6 @@ async fn worker_that_has_joined_in_the_new_epoch_does_not_wait_for_its_provider(
     };
     let mut state = cluster.manager.replica.state();
     apply(&mut state, first_index(2), &join).expect("valid");
-    let fence = ProviderFence::default();
-    assert_eq!(fence.awaited_provider(&state, 2, &[9; 16]), None);
-    assert_eq!(fence.awaited_provider(&state, 3, &[9; 16]), Some("cloud"));
+    assert_eq!(awaited_provider(&state, 2, &[9; 16]), None);
+    assert_eq!(awaited_provider(&state, 3, &[9; 16]), Some("cloud"));
 }
