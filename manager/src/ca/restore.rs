@@ -31,14 +31,18 @@ pub(crate) fn with_local_root(cluster: &Cluster, ring: &KeyRing, now_ms: i64) ->
         return Ok(new);
     }
     let root = new_root(cluster, now_ms)?;
+    // A previous root CA without a cross-certificate counts as compromised, and the cluster cannot return to it. An encrypted
+    // worker needs that return, because it trusts no other root CA.
+    let is_compromised = cluster
+        .rotation
+        .as_ref()
+        .is_some_and(|rotation| rotation.cross.is_empty());
     Ok(Cluster {
         root_certificate: root.root_der().to_vec(),
         root_key: Some(ring.seal_in_cluster(cluster, root.key_pkcs8())?),
         external_signer: None,
         rotation: None,
-        // The old root has no cross-certificate. It is only kept to explain the failure to clients with an
-        // old join token.
-        previous_roots: vec![trust::retired(cluster, Vec::new(), now_ms)],
+        previous_roots: Vec::from_iter(is_compromised.then(|| trust::retired(cluster, Vec::new(), now_ms))),
         ..new
     })
 }
@@ -51,6 +55,7 @@ mod tests {
     use bulkhead_proto::wire::{ExternalSigner, Rotation};
 
     use super::*;
+    use crate::ca::import::{ImportRootError, validate_root};
     use crate::keys::key_ring::cluster_object_key;
     use crate::testing::InitialCluster;
 
@@ -146,5 +151,31 @@ mod tests {
             None,
             "the old root has no cross-certificate"
         );
+    }
+
+    #[test]
+    fn restored_cluster_can_return_to_its_external_root_ca_unless_that_was_compromised() {
+        let (initial, cluster, external_root) = initial();
+        let return_after_restore = |rotation| {
+            let backup = Cluster {
+                root_certificate: external_root.root_der().to_vec(),
+                root_key: None,
+                external_signer: signer(),
+                rotation,
+                ..cluster.clone()
+            };
+            let restored = with_local_root(&backup, &initial.ring, NOW).expect("a root");
+            validate_root(&restored, external_root.root_der(), NOW)
+        };
+        return_after_restore(None).expect("accepted");
+        let without_cross = Rotation {
+            root: cluster.root_certificate.clone(),
+            external_signer: signer(),
+            ..Default::default()
+        };
+        assert!(matches!(
+            return_after_restore(Some(without_cross)),
+            Err(ImportRootError::Compromised)
+        ));
     }
 }
