@@ -8,11 +8,13 @@ use crate::daemon::cert_renewal::next_rotation_step;
 use bulkhead_identity::enrollment::join::JoinOutcome;
 use bulkhead_identity::key_file::{self, KeyFile, KeyFileError, LockedKeyFile};
 use bulkhead_identity::root_rotation::RootRotationAction;
+use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_identity::{Credentials, CredentialsError, Identity, TrustBundle, TrustBundleError, UnlockKey};
 use bulkhead_platform::fs::remove_if_exists;
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::Role;
+use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::wire::{ManagerAddress, Managers};
-use bulkhead_proto::{KeyId, Role};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -232,26 +234,28 @@ impl KeyStore {
     }
 }
 
-/// Returns the keys of the root CAs that the key file at `key_path` had before each change of its root CAs.
-pub(crate) fn former_roots(key_path: &Path) -> Result<Vec<KeyId>, KeyStoreError> {
+/// Returns the root CAs that the key file at `key_path` had before each change of its root CAs.
+pub(crate) fn former_roots(key_path: &Path) -> Result<Vec<RootCertificate>, KeyStoreError> {
     let content = match std::fs::read(former_roots_path(key_path)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         content => content.map_err(KeyStoreError::FormerRootsFile)?,
     };
-    let (keys, _) = content.as_chunks::<32>();
-    Ok(keys.iter().copied().map(KeyId::from_bytes).collect())
+    let lines = content.split(|&byte| byte == b'\n');
+    let parse = |line: &[u8]| RootCertificate::from_der(&base32_lower().decode(line).ok()?).ok();
+    Ok(lines.filter_map(parse).collect())
 }
 
 /// Adds the root CAs in `bundle` to [`former_roots`]. Call this before the key file gets other root CAs.
 pub(crate) fn remember_roots(key_path: &Path, bundle: &TrustBundle) -> Result<(), KeyStoreError> {
-    let mut keys = former_roots(key_path)?;
+    let mut roots = former_roots(key_path)?;
     for root in bundle.roots() {
-        if keys.len() < MAX_FORMER_ROOTS && !keys.contains(&root.key_id()) {
-            keys.push(root.key_id());
+        if roots.len() < MAX_FORMER_ROOTS && roots.iter().all(|known| known.der() != root.der()) {
+            roots.push(root.clone());
         }
     }
-    let content: Vec<u8> = keys.into_iter().flat_map(KeyId::to_wire).collect();
-    key_file::replace(&former_roots_path(key_path), &content).map_err(KeyStoreError::FormerRootsFile)
+    let lines = Vec::from_iter(roots.iter().map(|root| base32_lower().encode(root.der())));
+    key_file::replace(&former_roots_path(key_path), lines.join("\n").as_bytes())
+        .map_err(KeyStoreError::FormerRootsFile)
 }
 
 fn former_roots_path(key_path: &Path) -> PathBuf {

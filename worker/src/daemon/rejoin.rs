@@ -16,11 +16,12 @@ use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions, J
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTrustPin};
 use bulkhead_identity::enrollment::reenroll::{RejoiningDaemon, rejoin_hint};
 use bulkhead_identity::enrollment::rejoin::{RejoinError, check_token, confirm, is_denied, is_successor};
+use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::{Request, TaskSignal};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::status_error::error_status;
-use bulkhead_proto::{Code, KeyId, Role, wire};
+use bulkhead_proto::{Code, Role, wire};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -163,8 +164,8 @@ pub(super) async fn require_successor(
     }
     let message = "this worker has not used the token: no manager has proved that its root CA descends from one that \
         the worker has trusted";
-    let hint = "check that the managers are reachable; if the cluster has replaced its root CA without a cross-certificate, \
-        replace this machine and restore its volumes from their backups";
+    let hint = "the disk is unchanged; check that the managers are reachable, and see 'Encryption' in docs/reference/os-init.md \
+        if the cluster had an external signer or has run `bulkhead ca rotate --compromised`";
     Err(rejection(Code::AlreadyMember, message.to_owned(), hint))
 }
 
@@ -217,7 +218,7 @@ fn addresses_of(token: &JoinToken, given: &[String]) -> Vec<String> {
     }
 }
 
-fn read_former_roots(key_path: &Path) -> Result<Vec<KeyId>, Status> {
+fn read_former_roots(key_path: &Path) -> Result<Vec<RootCertificate>, Status> {
     let hint = "check the worker's data directory";
     former_roots(key_path).map_err(|error| rejection(Code::Internal, error_chain(&error), hint))
 }

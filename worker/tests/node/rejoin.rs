@@ -127,7 +127,7 @@ async fn check_tokens_of_locked_out_worker(lock_out: fn(&Path, KeyFile)) {
     drop((lost, session));
     let path = node.data().join("worker/node.key");
     let file = KeyFile::parse(&fs::read(&path).unwrap(), &path, None).unwrap();
-    let old_root = file.credentials.bundle.roots()[0].key_id();
+    let old_root = bulkhead_proto::ids::base32_lower().encode(file.credentials.bundle.roots()[0].der());
     lock_out(&path, file);
     node.start_again();
     Box::pin(with_timeout(async {
@@ -155,7 +155,7 @@ async fn check_tokens_of_locked_out_worker(lock_out: fn(&Path, KeyFile)) {
     assert_eq!(restored.session().await.node.to_wire(), new);
     assert_eq!(
         fs::read(path.with_extension("roots")).unwrap(),
-        old_root.to_wire()
+        old_root.into_bytes()
     );
     assert!(node.terminate());
 }

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use bulkhead_platform::net::dial::{self, DialError};
 use bulkhead_proto::KeyId;
-use bulkhead_proto::limits::MAX_PREVIOUS_ROOTS;
 use bulkhead_proto::wire::{ManagerAddress, RootHistory};
 
 use super::join::MAX_JOIN_ADDRESSES;
@@ -24,6 +23,7 @@ use super::reenroll::fetch_root_history;
 use crate::peers::manager_discovery::{
     DiscoveryError, ManagerDiscoveryQuorum, ManagerDiscoveryResponses, query_managers, select_trusted,
 };
+use crate::x509::bundle::RootCertificate;
 use crate::x509::root_history::verify_roots;
 use crate::{Credentials, PinnedKeys, TrustBundle, tls};
 
@@ -56,7 +56,7 @@ pub enum RejoinError {
 }
 
 /// Checks that `token` is for a named worker, and names a root CA of the node's cluster that the node has never trusted. `bundle`
-/// and `chain` are from its key file, and `former_roots` has the keys of its earlier root CAs. Fetches the token's root CA from one
+/// and `chain` are from its key file, and `former_roots` has its earlier root CAs. Fetches the token's root CA from one
 /// of `addresses`, and sends no part of the token.
 ///
 /// # Errors
@@ -64,7 +64,7 @@ pub enum RejoinError {
 pub async fn check_token(
     bundle: &TrustBundle,
     chain: &[Vec<u8>],
-    former_roots: &[KeyId],
+    former_roots: &[RootCertificate],
     token: &JoinToken,
     addresses: &[String],
 ) -> Result<(), RejoinError> {
@@ -88,14 +88,13 @@ pub async fn check_token(
 /// trusted. Anybody can create a root CA with the cluster's id, but this proof needs a key of the cluster. Sends no part of the token.
 pub async fn is_successor(
     bundle: &TrustBundle,
-    former_roots: &[KeyId],
+    former_roots: &[RootCertificate],
     token: &JoinToken,
     addresses: &[String],
 ) -> bool {
     for address in addresses.iter().take(MAX_JOIN_ADDRESSES) {
-        if let Ok(retired) = Box::pin(fetch_retired_roots(address)).await
-            && let Ok(history) = Box::pin(fetch_root_history(address)).await
-            && find_successors(bundle, former_roots, &retired, &history)
+        if let Ok(history) = Box::pin(fetch_root_history(address)).await
+            && find_successors(bundle, former_roots, &history)
                 .iter()
                 .any(|root| token.matches_root(root))
         {
@@ -148,24 +147,15 @@ async fn fetch_root(token: &JoinToken, address: &str) -> Result<TrustBundle, Dia
     Ok(named)
 }
 
-async fn fetch_retired_roots(address: &str) -> Result<Vec<Vec<u8>>, DialError> {
-    let stream = dial::connect_tcp(address).await?;
-    Ok(tls::get_root_unverified(address, stream).await?.previous_roots)
-}
-
-/// Returns the root CAs in `history` that descend from `bundle` or from `former_roots`. The node has only the key ids of the
-/// latter, so their certificates come from the server, in `retired`.
+/// Returns the root CAs in `history` that descend from `bundle` or from `former_roots`.
 fn find_successors(
     bundle: &TrustBundle,
-    former_roots: &[KeyId],
-    retired: &[Vec<u8>],
+    former_roots: &[RootCertificate],
     history: &RootHistory,
 ) -> Vec<Vec<u8>> {
-    retired
+    former_roots
         .iter()
-        .take(MAX_PREVIOUS_ROOTS)
-        .filter_map(|der| TrustBundle::from_ders(vec![der.clone()]).ok())
-        .filter(|old| former_roots.contains(&old.roots()[0].key_id()))
+        .filter_map(|root| TrustBundle::from_ders(vec![root.der().to_vec()]).ok())
         .chain([bundle.clone()])
         .filter_map(|trusted| verify_roots(&trusted, history))
         .flat_map(|verified| verified.ders())
@@ -175,15 +165,13 @@ fn find_successors(
 fn check_root(
     bundle: &TrustBundle,
     chain: &[Vec<u8>],
-    former_roots: &[KeyId],
+    former_roots: &[RootCertificate],
     named: &TrustBundle,
 ) -> Result<(), RejoinError> {
     let is_named = |key: KeyId| named.roots().iter().any(|root| root.key_id() == key);
-    let mut trusted = bundle.roots().iter();
+    let mut trusted = bundle.roots().iter().chain(former_roots);
     // The cross-certificates also name root CAs from before the node has joined, or has started to keep a record.
-    let is_old = trusted.any(|root| is_named(root.key_id()))
-        || former_roots.iter().copied().any(is_named)
-        || chain.iter().any(|cross| named.issued(cross));
+    let is_old = trusted.any(|root| is_named(root.key_id())) || chain.iter().any(|cross| named.issued(cross));
     if named.cluster() != bundle.cluster() {
         Err(RejoinError::OtherCluster)
     } else if is_old {
@@ -214,7 +202,7 @@ mod tests {
             chain: vec![cross.expect("signed")],
             ..credentials(&own, Role::Worker, 1)
         };
-        let former_roots = [bundle(&former).roots()[0].key_id()];
+        let former_roots = bundle(&former).roots().to_vec();
         let check = |authority: &CertificateAuthority| {
             check_root(&current.bundle, &current.chain, &former_roots, &bundle(authority))
         };
@@ -233,8 +221,7 @@ mod tests {
         let bundle = crate::testing::bundle;
         let [own, former, attacker, new] =
             [(); 4].map(|()| CertificateAuthority::generate(CLUSTER, now_ms()).expect("a root"));
-        let former_roots = [bundle(&former).roots()[0].key_id()];
-        let retired = [&former, &attacker].map(|root| root.root_der().to_vec());
+        let former_roots = bundle(&former).roots().to_vec();
         for (case, signer, expected) in [
             ("replaced managers", &own, 1),
             ("a restore from before a rotation", &former, 1),
@@ -245,8 +232,27 @@ mod tests {
                 roots: bundle(&new).ders(),
                 cross_certificates: vec![cross.expect("signed")],
             };
-            let found = find_successors(&bundle(&own), &former_roots, &retired, &history);
+            let found = find_successors(&bundle(&own), &former_roots, &history);
             assert_eq!(found.len(), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn restored_cluster_is_a_successor_after_it_has_forgotten_the_root_of_its_backup() {
+        let bundle = crate::testing::bundle;
+        let generate = || CertificateAuthority::generate(CLUSTER, now_ms()).expect("a root");
+        let mut current = generate();
+        let (former, mut history) = (bundle(&current), RootHistory::default());
+        for _ in 0..=bulkhead_proto::limits::MAX_PREVIOUS_ROOTS {
+            let next = generate();
+            let cross = current.cross_sign(&bundle(&next).roots()[0], now_ms());
+            history.cross_certificates.push(cross.expect("signed"));
+            current = next;
+        }
+        history.roots = bundle(&current).ders();
+        assert_eq!(
+            find_successors(&bundle(&generate()), former.roots(), &history),
+            history.roots
+        );
     }
 }
