@@ -36,5 +36,14 @@ reboot_host() {
     start_libvirtd
 }
 
+# A network behind the host, without a route to the guests.
+ip netns add outside
+ip link add uplink up type veth peer eth0 netns outside
+ip -n outside link set eth0 up
+for network in 198.51.100 169.254.0; do
+    ip address add $network.1/24 dev uplink
+    ip -n outside address add $network.2/24 dev eth0
+done
+
 export -f fail eventually start_libvirtd kill_daemons kill_libvirtd_and_guests reboot_host domain_of driver_traces
 "$@"

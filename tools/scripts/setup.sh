@@ -85,7 +85,7 @@ if [ "${1:-}" = hosts ]; then
 fi
 if [ "${1:-}" = libvirt ]; then
     PATH=$PATH:/usr/sbin:/sbin
-    for entry in libvirtd:libvirt-daemon-system qemu-img:qemu-utils swtpm_setup:swtpm-tools nft:nftables iptables:iptables; do
+    for entry in libvirtd:libvirt-daemon-system qemu-img:qemu-utils swtpm_setup:swtpm-tools nft:nftables iptables:iptables python3:python3; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
 fi

@@ -4,9 +4,11 @@
 //! machine that `list` shows. The NoCloud drive is written after all other files. A machine without one has never started.
 
 mod account;
+mod bpf;
 mod domain;
 mod files;
 mod firewall;
+mod gate;
 mod legacy;
 mod link;
 mod network;
@@ -325,7 +327,7 @@ impl Provider for LibvirtDriver {
         let _lock = self.scope.lock()?;
         let guests = self.guests()?;
         if !guests.is_empty() {
-            // The section may have changed, or a reload of the host's firewall may have flushed the rules.
+            // The section or the host's addresses may have changed, or a reload of the host's firewall may have flushed the rules.
             firewall::apply(&self.scope, &self.config, &guests)?;
         }
         let active = virsh::names(&["list"])?;

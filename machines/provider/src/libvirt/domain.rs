@@ -102,9 +102,13 @@ impl Guest {
     }
 
     /// Returns a MAC address that follows from the IP address, so that no neighbor has a stale ARP entry when that is reused.
-    pub(super) fn mac(&self) -> String {
+    pub(super) fn mac_octets(&self) -> [u8; 6] {
         let [a, b, c, d] = self.address.octets();
-        format!("52:54:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+        [0x52, 0x54, a, b, c, d]
+    }
+
+    pub(super) fn mac(&self) -> String {
+        self.mac_octets().map(|octet| format!("{octet:02x}")).join(":")
     }
 
     pub(super) fn to_machine(&self, state: MachineState) -> Machine {

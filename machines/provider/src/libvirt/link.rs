@@ -1,11 +1,11 @@
-//! A guest's link to its bridge, which carries the guest's frames only while the firewall's rules exist.
+//! A guest's link to its bridge.
 //!
 //! ```text
 //! QEMU -- tap ==(tc redirects)== gate ==(veth pair)== port -- bridge
 //! ```
 //!
-//! A tc filter, which `nft flush ruleset` does not remove, drops each frame that leaves the gate without [`FILTERED_MARK`]. Only the
-//! firewall sets that mark. The tap device cannot be the gate, because nftables runs before tc only on egress.
+//! The gate drops all frames until the firewall has installed its tc filter. That filter reads a mark from nftables, so the tap device
+//! cannot be the gate: nftables runs before tc only on egress.
 //!
 //! libvirt does not create the tap device, so only the driver can start a guest after the host has booted.
 //! The caller holds the scope's lock.
@@ -15,9 +15,6 @@ use std::path::Path;
 use super::domain::{DomainName, Guest};
 use super::virsh::{run_program, run_with_input};
 use crate::ProviderError;
-
-/// The packet mark of a frame between the gate and the bridge. Its value is arbitrary.
-pub(super) const FILTERED_MARK: u32 = 0x6268;
 
 /// Creates or replaces the link of a stopped guest.
 pub(super) fn create(guest: &Guest) -> Result<(), ProviderError> {
@@ -31,13 +28,23 @@ pub(super) fn create(guest: &Guest) -> Result<(), ProviderError> {
     let (tap, gate, port) = (domain.tap(), domain.gate(), domain.port());
     // A bridge adopts the lowest MAC address of its ports.
     let port_mac = format!("fe{}", &guest.mac()[2..]);
-    let mark = FILTERED_MARK.to_string();
     run_with_input(
         "sh",
-        &["-s", &tap, &gate, &port, &port_mac, bridge, &mark],
+        &["-s", &tap, &gate, &port, &port_mac, bridge],
         include_str!("link.sh"),
     )
     .map(drop)
+}
+
+/// Replaces the filter of a gate atomically.
+pub(super) fn set_filter(domain: &DomainName, bytecode: &str) -> Result<(), ProviderError> {
+    let gate = domain.gate();
+    // The qdisc is missing if the link's creation was interrupted.
+    let commands = format!(
+        "qdisc replace dev {gate} clsact
+         filter replace dev {gate} egress protocol all pref 1 handle 1 bpf direct-action bytecode '{bytecode}'\n"
+    );
+    run_with_input("tc", &["-batch", "-"], &commands).map(drop)
 }
 
 pub(super) fn remove(domain: &DomainName) -> Result<(), ProviderError> {

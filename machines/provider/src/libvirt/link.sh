@@ -1,12 +1,11 @@
 #!/bin/sh
 # Creates the devices that link.rs describes.
 set -eu
-tap=$1 gate=$2 port=$3 port_mac=$4 bridge=$5 mark=$6
+tap=$1 gate=$2 port=$3 port_mac=$4 bridge=$5
 
-# Classic BPF, because not every kernel has tc's matches for marks, or its action `drop`.
-# An instruction is an opcode, the jumps if true and if false, and an operand.
-LOAD_WORD=32 JUMP_IF_EQUAL=21 RETURN=6 SKF_AD_MARK=4294963220 TC_ACT_OK=0 TC_ACT_SHOT=2
-drop_unmarked="4,$LOAD_WORD 0 0 $SKF_AD_MARK,$JUMP_IF_EQUAL 0 1 $mark,$RETURN 0 0 $TC_ACT_OK,$RETURN 0 0 $TC_ACT_SHOT"
+# A program of one classic BPF instruction.
+RETURN=6 TC_ACT_SHOT=2
+drop_all="1,$RETURN 0 0 $TC_ACT_SHOT"
 
 # A bridge adopts the lowest MTU of its ports.
 mtu=$(cat "/sys/class/net/$bridge/mtu")
@@ -21,7 +20,7 @@ qdisc add dev $tap clsact
 qdisc add dev $gate clsact
 filter add dev $tap ingress protocol all u32 match u32 0 0 action mirred egress redirect dev $relay
 filter add dev $gate ingress protocol all u32 match u32 0 0 action mirred egress redirect dev $tap
-filter add dev $gate egress protocol all bpf direct-action bytecode "$drop_unmarked"
+filter add dev $gate egress protocol all pref 2 bpf direct-action bytecode "$drop_all"
 END
 ip link set "$port" master "$bridge" up
 ip link set "$gate" up

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # The attacks of the guest `attacker` (10.86.0.2) on its host and on the guest `victim` (10.86.0.3), for libvirt.rs.
-# Each attack on the network must fail with the driver's rules, and succeed without their filters. Without any rules, no frame may pass.
+# Each attack on the network must fail before and after a flush of the host's ruleset, and succeed without the driver's filters.
+# The script leaves the guests without filters.
 set -euo pipefail
 
 in_attacker() {
@@ -25,16 +26,8 @@ done
 [[ " $(as_qemu attacker id -Gn) " = *' kvm '* ]] || fail "QEMU could not open /dev/kvm"
 ! grep -ra "$TOKEN" /etc/libvirt /run/libvirt/qemu/*.xml /proc/"$(qemu_pid victim)"/{cmdline,environ} || fail "the token is exposed"
 
-# A network behind the host, without a route to the guests. It has a metadata service, and a container with a published port.
-ip netns add outside
-trap 'ip netns delete outside; nft "delete table inet observer; delete table bridge observer"' EXIT
-ip link add uplink up type veth peer eth0 netns outside
-ip -n outside link set eth0 up
-for network in 198.51.100 169.254.0; do
-    ip address add $network.1/24 dev uplink
-    ip -n outside address add $network.2/24 dev eth0
-done
-nft -f - <<'END'
+# The network `outside` has a metadata service, and a container with a published port.
+observe() { nft -f -; } <<'END'
 table inet observer {
     chain publish { type nat hook prerouting priority -100; tcp dport 8080 dnat ip to 198.51.100.2; }
     chain input {
@@ -45,6 +38,7 @@ table inet observer {
         ip daddr 10.86.0.255 counter comment "broadcast"
         ip daddr 10.86.0.1 udp dport 53 counter comment "allowed-dns"
         ip saddr 10.86.0.3 ip daddr 10.86.0.1 icmp type echo-request counter comment "link-local-frame"
+        tcp dport 21 counter comment "fragmented-syn"
         tcp dport 8000 counter comment "allowed-port"
     }
     chain forward {
@@ -60,13 +54,36 @@ table bridge observer {
         ether saddr 52:54:0a:56:00:02 arp saddr ip 10.86.0.3 counter comment "arp-spoofing"
         ether saddr 52:54:0a:56:00:03 ip saddr 10.86.0.2 counter comment "mac-spoofing"
         ether saddr 52:54:0a:56:00:03 ip saddr 10.86.0.3 ip daddr 10.86.0.99 counter comment "impersonation"
+        udp sport 67 counter comment "rogue-dhcp"
         vlan id 5 counter comment "vlan"
         icmpv6 type echo-request counter comment "ipv6"
     }
 }
 END
 
+tap=$(virsh domiflist "$(domain_of attacker)" | grep -o 'bhv[0-9a-f]*')
+# Injects frames that BusyBox cannot build into the attacker's link, ahead of the filters.
+send_crafted_frames() {
+    python3 - "${tap/bhv/bhr}" "$(cat "/sys/class/net/${tap/bhv/bhp}/master/address")" <<'END'
+import contextlib, os, socket, struct, sys
+TCP, UDP, MORE_FRAGMENTS, SYN, ACK = 6, 17, 0x2000, 0x02, 0x10
+link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+link.bind((sys.argv[1], 0))
+def send(destination, protocol, fragment, payload):
+    header = bytearray(struct.pack("!HHHHBBH", 0x4500, 20 + len(payload), os.getpid() & 0xFFFF, fragment, 64, protocol, 0))
+    header += socket.inet_aton("10.86.0.2") + socket.inet_aton(destination)
+    struct.pack_into("!H", header, 10, -sum(struct.unpack("!10H", header)) % 0xFFFF)
+    with contextlib.suppress(OSError):  # a filter has dropped it
+        link.send(bytes.fromhex(sys.argv[2].replace(":", "") + "52540a560002" + "0800") + header + payload + bytes([ACK] * 16))
+syn = struct.pack("!HHIIBBHI", 40000, 21, 0, 0, 0x50, SYN, 1000, 0)
+send("10.86.0.1", TCP, MORE_FRAGMENTS, syn[:8])
+send("10.86.0.1", TCP, 1, syn[8:])
+send("10.86.0.3", UDP, 0, struct.pack("!4H", 67, 68, 8, 0))
+END
+}
+
 attack() {
+    send_crafted_frames
     in_attacker '{
         try() { timeout 3 "$@" </dev/null & }
         for target in "10.86.0.1 22" "198.51.100.1 22" "10.86.0.1 8000" "198.51.100.1 8080" "169.254.0.2 80"; do try nc $target; done
@@ -90,28 +107,25 @@ attack() {
 # Prints the names of the counters whose value matches a pattern.
 counters() { nft list ruleset 2>/dev/null | sed -n "s/.*counter packets $1 bytes .* comment \"\(.*\)\"/\1/p" | xargs; }
 
-for peer in 10.86.0.3 198.51.100.2; do
-    [[ $(in_attacker "ping -c 1 -W 60 $peer") = *' 0% packet loss'* ]] || fail "the guest does not reach $peer"
-done
-attack
-arrived=$(counters '[1-9][0-9]*')
-[ "$arrived" = 'allowed-dns allowed-port' ] || fail "these packets have arrived: $arrived"
+reaches() { [[ $(in_attacker "ping -c 1 -W 60 $1") = *' 0% packet loss'* ]] || fail "the guest does not reach $1"; }
+check_filters() {
+    reaches 10.86.0.3
+    # Large segments with offloaded checksums.
+    [ "$(in_attacker 'echo "head -c 1000000 /dev/zero; exit" | nc 10.86.0.3 23' | wc -c)" = 1000000 ] || fail "$1, a transfer is incomplete"
+    observe
+    attack
+    arrived=$(counters '[1-9][0-9]*')
+    [ "$arrived" = 'allowed-dns allowed-port' ] || fail "$1, these packets have arrived: $arrived"
+}
 
-# Only the rule that opens the gate stays.
-table=$(nft list tables netdev | grep -o 'bulkhead-.*')
-gates=$(nft list table netdev "$table" | grep -v ' drop')
-delete_rules() { nft list tables | sed -n '/bulkhead-/s/^/delete /p' | nft -f -; }
-delete_rules
-nft -f - <<<"$gates"
-attack
-[ -z "$(counters 0)" ] || fail "these attacks fail even without the rules: $(counters 0)"
+reaches 198.51.100.2
+check_filters "with all rules"
 
 # A reload of the host's firewall, while no provider runs.
-tap=$(virsh domiflist "$(domain_of attacker)" | grep -o 'bhv[0-9a-f]*')
-received() { cat "/sys/class/net/$1/statistics/rx_packets"; }
-in_attacker 'setsid sh -c "ping 10.86.0.255 &" </dev/null >/dev/null 2>&1'
-delete_rules
-sent=$(received "$tap") passed=$(received "${tap/bhv/bhp}")
-has_sent_more() { [ "$(received "$tap")" -gt $((sent + 3)) ]; }
-eventually "the attacker sends more frames" has_sent_more
-[ "$(received "${tap/bhv/bhp}")" = "$passed" ] || fail "frames reach the bridge without the rules"
+nft flush ruleset
+check_filters "after a flush"
+
+tc filter delete dev "${tap/bhv/bhg}" egress
+attack
+[ -z "$(counters 0)" ] || fail "these attacks fail even without the filters: $(counters 0)"
+nft flush ruleset

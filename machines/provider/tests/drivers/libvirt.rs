@@ -172,8 +172,10 @@ fn hostile_guest_reaches_neither_the_host_nor_the_identity_of_its_neighbor() {
     ));
     // The script has deleted the rules.
     provider.states();
-    assert_eq!(on_host("nft list tables | grep -c bulkhead-"), "3");
-    assert_eq!(in_guest("10.86.0.2", "echo reachable"), "reachable");
+    assert_eq!(on_host("nft list tables | grep -c bulkhead-"), "2");
+    assert!(in_guest("10.86.0.2", "ping -c 1 -W 60 198.51.100.2").contains(" 0% packet loss"));
+    // libvirt creates its own chains only when it starts.
+    on_host("iptables --policy FORWARD DROP; kill_daemons /run/libvirtd.pid; start_libvirtd");
     // The disk of a machine whose domain is lost stays until that machine is destroyed.
     on_host("virsh destroy $(domain_of attacker); virsh undefine $(domain_of attacker)");
     provider.destroy("victim");
