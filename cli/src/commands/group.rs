@@ -135,11 +135,15 @@ async fn destroy(
     }
     let names = Vec::from_iter(groups.iter().map(|group| group.name.as_str()));
     app.confirm(&format!("Destroy all machines of {}?", names.join(", ")))?;
+    // A manager that has not applied the removal yet still shows a resumed move as abandoned.
+    let mut index = 0;
     for group in &groups {
-        connection
-            .remove(&format!("group {}", group.name), removal(Kind::Group, &group.id))
+        let request = removal(Kind::Group, &group.id);
+        let removed = connection
+            .change(&format!("group {}", group.name), request, Control::remove_object)
             .await?;
+        index = removed.index;
         app.show_item_name(&ObjectName::of(group))?;
     }
-    Box::pin(follow::removal(app, &names, waiting)).await
+    Box::pin(follow::removal(app, &names, index, waiting)).await
 }

@@ -38,6 +38,15 @@ struct GroupListing {
     instances: Vec<Instance>,
 }
 
+impl GroupListing {
+    /// Returns an instance of `group` whose volumes the group has given up moving.
+    fn stuck_instance(&self, group: &Group) -> Option<&Instance> {
+        self.instances
+            .iter()
+            .find(|instance| instance.group_id == group.id && bulkhead_groups::is_move_abandoned(instance))
+    }
+}
+
 /// Says what the plans do, and waits until they are carried out.
 pub(crate) async fn plans(
     app: &mut CliInvocation<'_>,
@@ -78,15 +87,11 @@ pub(crate) async fn plans(
 pub(super) async fn removal(
     app: &mut CliInvocation<'_>,
     names: &[&str],
+    index: u64,
     waiting: GroupWaitOptions,
 ) -> Result<(), CliError> {
-    let is_done = |listing: &GroupListing| {
-        Ok(listing
-            .groups
-            .iter()
-            .all(|group| !names.contains(&group.name.as_str())))
-    };
-    wait(app, names, 0, waiting, is_done).await
+    let is_done = |listing: &GroupListing| check_removal(names, listing);
+    wait(app, names, index, waiting, is_done).await
 }
 
 /// Shows the progress of the groups until `is_done`. Only managers that have applied the Raft log up to `index` count.
@@ -145,6 +150,30 @@ async fn fetch(connection: &mut ApiConnection, index: u64) -> Result<Option<Grou
     }))
 }
 
+/// Returns whether the groups are gone, or the error that ends the wait.
+fn check_removal(names: &[&str], listing: &GroupListing) -> Result<bool, CliError> {
+    let remaining = Vec::from_iter(
+        listing
+            .groups
+            .iter()
+            .filter(|group| names.contains(&group.name.as_str())),
+    );
+    for group in &remaining {
+        if let Some(stuck) = listing.stuck_instance(group) {
+            return Err(CliError::new(
+                Code::GroupBlocked,
+                format!("group {}", group.name),
+                format!("instance {}: {}", stuck.name, stuck.reason),
+                format!(
+                    "correct the cause, and repeat 'bulkhead group destroy {}'",
+                    group.name
+                ),
+            ));
+        }
+    }
+    Ok(remaining.is_empty())
+}
+
 /// Returns whether a plan has been carried out, or the error that ends the wait.
 fn check_progress(plan: &GroupPlan, listing: &GroupListing, now: i64) -> Result<bool, CliError> {
     let fail = |code, reason: &str| {
@@ -161,9 +190,7 @@ fn check_progress(plan: &GroupPlan, listing: &GroupListing, now: i64) -> Result<
         group.spec.clone().unwrap_or_default(),
         group.update.clone().unwrap_or_default(),
     );
-    let is_stuck =
-        |instance: &&Instance| instance.group_id == group.id && bulkhead_groups::is_move_abandoned(instance);
-    if let Some(stuck) = listing.instances.iter().find(is_stuck) {
+    if let Some(stuck) = listing.stuck_instance(group) {
         return fail(
             Code::GroupBlocked,
             &format!("instance {}: {}", stuck.name, stuck.reason),
@@ -273,6 +300,36 @@ mod tests {
             provider: provider.into(),
             ..Default::default()
         })
+    }
+
+    #[test]
+    fn wait_for_a_removal_fails_when_one_of_its_groups_gives_up_a_move() {
+        let (failed_once, failed_twice) = ("the first move failed: full", "the second move failed too: full");
+        for (names, reason, expected) in [
+            (&["stuck"][..], failed_once, Some(false)),
+            (&["busy", "stuck"], failed_twice, None),
+            (&["busy"], failed_twice, Some(false)),
+            (&["gone"], failed_twice, Some(true)),
+        ] {
+            let group = |name: &'static str| Group {
+                id: name.into(),
+                name: name.into(),
+                ..Default::default()
+            };
+            let listing = GroupListing {
+                groups: vec![group("busy"), group("stuck")],
+                instances: vec![Instance {
+                    group_id: "stuck".into(),
+                    reason: reason.into(),
+                    ..Default::default()
+                }],
+            };
+            assert_eq!(
+                check_removal(names, &listing).ok(),
+                expected,
+                "{names:?} {reason}"
+            );
+        }
     }
 
     #[test]
