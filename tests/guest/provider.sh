@@ -7,8 +7,8 @@ set -euo pipefail
 NETNS=bulkhead-provider
 . "$(dirname "$0")/debian.sh"
 
-PHASES=(install create heal power_cut update destroy)
-readonly MACHINES=198.51.100.0/24 TOKEN=secret-of-the-cloud UNITS="'bulkhead-provider@*'"
+PHASES=(install create deploy heal restart power_cut update destroy)
+readonly MACHINES=198.51.100.0/24 TOKEN=secret-of-the-cloud UNITS="'bulkhead-provider@*'" MEMORY_BYTES=$((48 << 20))
 laptop=$state/laptop
 
 bulkhead() {
@@ -25,12 +25,21 @@ boot() {
 
 property() { on server1 "systemctl show --value -p $2 'bulkhead-provider@demo.$1.*'"; }
 machines() { on server1 'cd /var/lib/bulkhead-netns/* && ls'; }
-ready_nodes() { bulkhead node ls --filter state=ready --format '{{.Name}}' | sort; }
 
-# Succeeds if exactly two machines exist, both are ready, and neither has this name: has_converged [NAME]
+# Succeeds if the task of the service `web` runs with its memory limit: runs_limited_task MACHINE
+runs_limited_task() {
+    on server1 "grep -lx $MEMORY_BYTES /sys/fs/cgroup/bh*-$1/*/*/memory.max | sed s/memory.max/cgroup.procs/ | xargs cat | grep -q ."
+}
+
+# Succeeds if exactly two machines exist, both are ready and run their task, and neither has this name: has_converged [NAME]
 has_converged() {
-    local ready
-    ready=$(ready_nodes) && [ "$(grep -cvxF "${1:-}" <<<"$ready")" = 2 ] && [ "$ready" = "$(machines)" ]
+    local ready machine
+    ready=$(bulkhead node ls --filter state=ready --format '{{.Name}}' | sort) || return
+    echo "these nodes are ready: $ready"
+    [ "$(wc -l <<<"$ready")" = 2 ] && [ "$ready" = "$(machines)" ] || return
+    for machine in $ready; do
+        [ "$machine" != "${1:-}" ] && runs_limited_task "$machine" || return
+    done
 }
 
 phase_install() {
@@ -67,17 +76,25 @@ providers:
   cloud: {type: exec, host: root@server1, command: cloud, environment: [CLOUD_TOKEN], list_lag: 0s, settings: {subnet: $MACHINES}}
   idle: {type: exec, host: admin@server1, command: netns, list_lag: 0s, settings: {subnet: $MACHINES}}
 groups:
-  managers: {role: manager, size: 1, provider: cloud, image: first, join_timeout: 15m, update: {monitor: 1s}}
+  managers: {role: both, size: 1, provider: cloud, image: first, join_timeout: 15m, update: {monitor: 1s}}
   workers: {role: worker, size: 1, provider: cloud, image: first, join_timeout: 15m, update: {monitor: 1s}}
 END
     CLOUD_TOKEN=$TOKEN bulkhead cluster up --wait-timeout 15m
-    bulkhead trust init --yes
-    on server1 'test -e .local/state/bulkhead/clusters/demo/providers/cloud/trust/*/root.json' || fail "the provider has no root"
     [ "$(property cloud UnitFileState) $(property idle UnitFileState)" = "enabled enabled" ] || fail "a unit is not enabled"
     [ "$(on server1 ps -o user= "$(property idle MainPID)")" = admin ] || fail "the provider does not run as the SSH user"
     output=$(on server1 "cd /proc/$(property cloud MainPID) && cat status mounts")
     [ "$(grep -cE '^NoNewPrivs:.1|^Seccomp:.2| /usr ext4 ro' <<<"$output")" = 3 ] || fail "the provider has no sandbox: $output"
     pass "cluster up creates the machines through SSH, and enables a unit for each provider"
+}
+
+phase_deploy() {
+    bulkhead trust init --yes
+    on server1 'cat .local/state/bulkhead/clusters/demo/providers/cloud/trust/*/root.json' |
+        cmp - "$laptop"/.config/bulkhead/trust/*/root.json || fail "the provider has not pinned the new root"
+    bulkhead image pack usr/bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
+    bulkhead service create --yes --wait-timeout 10m --name web --mode global --limit-memory $MEMORY_BYTES web:1
+    wait_for "each machine runs a task" has_converged
+    pass "the example provider's machines limit their tasks on cgroup v2"
 }
 
 phase_heal() {
@@ -86,6 +103,8 @@ phase_heal() {
     on server1 "kill -KILL $(property cloud MainPID) \$(cat /var/lib/bulkhead-netns/*/$worker/pid)"
     close_ssh_connections server1
     ! pgrep -f "^$laptop/" || fail "a process of Bulkhead runs on the laptop"
+    # An only manager would retain the dead worker.
+    bulkhead node rm --force --yes "$worker"
     wait_for "the worker is replaced" has_converged "$worker"
     [ "$(property cloud NRestarts)" = 1 ] || fail "systemd has not restarted the provider once"
     on server1 "journalctl -u $UNITS" >"$state/journal"
@@ -95,13 +114,19 @@ phase_heal() {
     pass "after the logout and its own crash, the provider replaces a machine with its stored credentials"
 }
 
+phase_restart() {
+    on server1 'cd /var/lib/bulkhead-netns/*/managers-* && kill -KILL "$(cat pid)" && flock --shared . true'
+    wait_for "the cluster is back" has_converged
+    pass "without a quorum, the provider starts a machine in the cgroup that it has left behind"
+}
+
 phase_power_cut() {
     local manager
     manager=$(machines | grep managers)
     stop_guests
     boot
     wait_for "the cluster is back" has_converged
-    ready_nodes | grep -x "$manager" >/dev/null || fail "$manager is gone"
+    machines | grep -x "$manager" >/dev/null || fail "$manager is gone"
     pass "after a power cut, the provider starts the manager without any command"
 }
 
@@ -113,9 +138,7 @@ phase_update() {
     sed -i '/workers:/s/image: first/image: second/' "$laptop/cluster.yml"
     bulkhead group commit --yes --wait-timeout 15m
     wait_for "the worker is replaced" has_converged "$worker"
-    bulkhead image pack usr/bin/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
-    bulkhead service create --yes --wait-timeout 10m --name web --limit-memory 64m web:1
-    pass "a commit uploads its image, and the new worker runs a task on cgroup v2"
+    pass "a commit uploads its image, and the new worker runs a task"
 
     ! CLOUD_TOKEN=wrong bulkhead cluster up || fail "cluster up accepts credentials that do not work"
     bulkhead cluster up

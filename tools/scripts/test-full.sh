@@ -238,8 +238,6 @@ suite_kernels() {
     setup guest
     bash tests/guest/kernel.sh 6.1
     bash tests/guest/kernel.sh 6.12
-    build
-    bash tests/guest/netns-provider.sh "$debug"
 }
 
 suite_differential() {
