@@ -187,16 +187,17 @@ impl GroupPass<'_> {
     }
 
     fn advance_retained(&mut self, instance: &Instance) {
-        if self
-            .goal
-            .cluster
-            .worker_of(instance)
-            .is_some_and(|node| node.is_ready())
-        {
+        let worker = self.goal.cluster.worker_of(instance);
+        // A returning worker can report its volumes before the leader has recorded that it is ready.
+        let may_return = worker.is_some() && machine_state(instance) == MachineState::Running;
+        let is_replaced = self.goal.in_phases(&[InstancePhase::Ready]).len() >= self.goal.size();
+        if worker.is_some_and(|node| node.is_ready()) {
             // If it has been replaced, the group now has a surplus and drains an instance.
             self.set_phase(instance, InstancePhase::Ready, "");
         } else if self.must_keep(instance) {
             self.retain_for_volumes(instance);
+        } else if may_return && !is_replaced && !self.goal.policy.stop_first {
+            self.retain(instance, "its node may return before its replacement is ready");
         } else {
             self.retire(instance, "its node is down, and it has no volumes to keep");
         }

@@ -1,6 +1,6 @@
 //! No machine is destroyed while it may hold volumes that the cluster does not know.
 
-use bulkhead_proto::wire::{InstancePhase, Role};
+use bulkhead_proto::wire::{InstancePhase, MachineState, NodeStatus, Role};
 use proptest::prelude::*;
 
 use super::simulation::{Simulation, WORKERS};
@@ -75,6 +75,28 @@ fn unreported_dead_machine_is_replaced_and_kept_until_its_node_is_removed_or_it_
         }
         simulation.converge();
         assert_eq!(simulation.violations, [].into());
+    }
+}
+
+#[test]
+fn running_machine_that_reports_its_volumes_before_it_is_ready_stays_until_it_is_replaced() {
+    for (state, expected) in [
+        (MachineState::Running, InstancePhase::Retained),
+        (MachineState::Stopped, InstancePhase::Draining),
+    ] {
+        let simulation = Simulation::start(1, &spec(Role::Worker, 1));
+        let id = simulation.instances(WORKERS).remove(0).id;
+        let mut cluster = simulation.cluster.clone();
+        cluster.nodes.get_mut(&id).expect("a node").status = NodeStatus::Down;
+        for instance in cluster.instances.iter_mut().filter(|instance| instance.id == id) {
+            instance.set_phase(InstancePhase::Retained);
+            instance.machine.get_or_insert_default().set_state(state);
+        }
+        let steps = crate::plan(&cluster, 0, [0; 16]).steps;
+        assert!(steps.iter().flat_map(|step| &step.actions).any(|action| matches!(
+            action,
+            crate::GroupAction::UpdateInstance(new) if new.id == id && new.phase() == expected
+        )));
     }
 }
 
