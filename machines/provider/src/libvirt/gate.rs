@@ -22,7 +22,6 @@ const IP_FRAGMENT: Field = Field::HalfWord(20);
 const IP_PROTOCOL: Field = Field::HalfWord(22);
 const IP_SOURCE: Field = Field::Word(26);
 const IP_DESTINATION: Field = Field::Word(30);
-const SOURCE_PORT: Field = Field::HalfWord(34);
 const DESTINATION_PORT: Field = Field::HalfWord(36);
 const TCP_FLAGS: Field = Field::HalfWord(46);
 
@@ -66,12 +65,10 @@ pub(super) fn compile_filter(mac: [u8; 6], address: Ipv4Addr, host: &HostAccess)
     // IP options would move the ports. Only IGMP needs one.
     filter.accept_if(&[igmp, has_mark]);
     filter.drop_unless(&[has_no_options]);
-    filter.drop_if(&[
-        udp,
-        is_first_fragment,
-        SOURCE_PORT.equals(DHCP_SERVER_PORT),
-        DESTINATION_PORT.equals(DHCP_CLIENT_PORT),
-    ]);
+    // DHCP clients ignore the source port, and a relay forwards the replies that reach its server port.
+    for port in [DHCP_SERVER_PORT, DHCP_CLIENT_PORT] {
+        filter.drop_if(&[udp, is_first_fragment, DESTINATION_PORT.equals(port)]);
+    }
     filter.accept_if(&[has_mark]);
 
     // A later fragment may match by chance, but it has no effect without the first one.

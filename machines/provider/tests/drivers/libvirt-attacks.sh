@@ -54,7 +54,8 @@ table bridge observer {
         ether saddr 52:54:0a:56:00:02 arp saddr ip 10.86.0.3 counter comment "arp-spoofing"
         ether saddr 52:54:0a:56:00:03 ip saddr 10.86.0.2 counter comment "mac-spoofing"
         ether saddr 52:54:0a:56:00:03 ip saddr 10.86.0.3 ip daddr 10.86.0.99 counter comment "impersonation"
-        udp sport 67 counter comment "rogue-dhcp"
+        udp dport 68 counter comment "rogue-dhcp"
+        udp dport 67 counter comment "dhcp-relay"
         vlan id 5 counter comment "vlan"
         icmpv6 type echo-request counter comment "ipv6"
     }
@@ -78,7 +79,8 @@ def send(destination, protocol, fragment, payload):
 syn = struct.pack("!HHIIBBHI", 40000, 21, 0, 0, 0x50, SYN, 1000, 0)
 send("10.86.0.1", TCP, MORE_FRAGMENTS, syn[:8])
 send("10.86.0.1", TCP, 1, syn[8:])
-send("10.86.0.3", UDP, 0, struct.pack("!4H", 67, 68, 8, 0))
+for ports in (67, 68), (40000, 68), (40000, 67):
+    send("10.86.0.3", UDP, 0, struct.pack("!4H", *ports, 8, 0))
 END
 }
 
