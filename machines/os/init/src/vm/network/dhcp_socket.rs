@@ -94,6 +94,11 @@ impl DhcpSocket {
 
 /// Returns the payload of an IPv4 packet, if it is a UDP datagram for the client's port.
 fn client_payload(packet: &[u8]) -> Option<&[u8]> {
+    const FRAGMENT_OFFSET_MASK: u16 = 0x1fff;
+    // A later fragment has no ports, so it passes a network's filter for rogue DHCP servers.
+    if u16::from_be_bytes([*packet.get(6)?, *packet.get(7)?]) & FRAGMENT_OFFSET_MASK != 0 {
+        return None;
+    }
     let header_bytes = usize::from(packet.first()? & 0x0f) * 4;
     let datagram = packet.get(header_bytes..)?;
     let is_for_client = *packet.get(9)? == UDP_PROTOCOL && datagram.get(2..4)? == CLIENT_PORT.to_be_bytes();
@@ -131,4 +136,19 @@ fn broadcast_frame(mac: MacAddress, message: &[u8]) -> io::Result<Vec<u8>> {
     );
     frame.extend(message);
     Ok(frame)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn later_fragment_that_imitates_a_udp_header_is_ignored() {
+        let mut frame = broadcast_frame([2; 6], b"offer").expect("a short message");
+        let packet = &mut frame[ETHERNET_HEADER_BYTES..];
+        packet[IP_HEADER_BYTES + 2..][..2].copy_from_slice(&CLIENT_PORT.to_be_bytes());
+        assert_eq!(client_payload(packet), Some(&b"offer"[..]));
+        packet[7] = 1; // the fragment offset
+        assert_eq!(client_payload(packet), None);
+    }
 }
