@@ -15,35 +15,59 @@ use crate::client::daemon::DaemonKind;
 
 const CHECK: &str = "firewall";
 /// Time limit for a firewall's command. `firewall-cmd` waits for D-Bus.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The zones of firewalld that hold only the bridges of local containers and virtual machines.
 const LOCAL_ZONES: [&str; 4] = ["docker", "libvirt", "libvirt-routed", "nm-shared"];
 /// The interfaces on which no other node's traffic arrives.
 const LOCAL_INTERFACES: [&str; 3] = ["lo", "docker0", "virbr0"];
 
-/// Returns a finding for each active firewall. `ports` are the TCP ports that other nodes must reach.
+/// Returns a finding for each firewall that is active or does not respond. `ports` are the TCP ports that other nodes must reach.
 pub(super) async fn check(ports: &[u16]) -> Vec<HostCheckResult> {
-    let mut findings = Vec::new();
-    if let Some(status) = output_of("ufw", &["status", "verbose"]).await {
-        findings.extend(check_ufw(&status, ports));
-    }
-    // The command fails if firewalld does not run.
-    if let Some(default_zone) = output_of("firewall-cmd", &["--list-all"]).await {
-        let zones = output_of("firewall-cmd", &["--list-all-zones"]).await;
-        findings.push(check_firewalld(&default_zone, &zones.unwrap_or_default(), ports));
-    }
-    findings
+    let results = [query_ufw(ports).await, query_firewalld(ports).await];
+    results
+        .into_iter()
+        .filter_map(|result| result.unwrap_or_else(Some))
+        .collect()
 }
 
-async fn output_of(binary: &str, arguments: &[&str]) -> Option<String> {
+async fn query_ufw(ports: &[u16]) -> Result<Option<HostCheckResult>, HostCheckResult> {
+    let status = output_of("ufw", &["status", "verbose"], COMMAND_TIMEOUT).await?;
+    Ok(status.and_then(|status| check_ufw(&status, ports)))
+}
+
+async fn query_firewalld(ports: &[u16]) -> Result<Option<HostCheckResult>, HostCheckResult> {
+    // The command fails if firewalld does not run.
+    let Some(default_zone) = output_of("firewall-cmd", &["--list-all"], COMMAND_TIMEOUT).await? else {
+        return Ok(None);
+    };
+    let zones = output_of("firewall-cmd", &["--list-all-zones"], COMMAND_TIMEOUT).await?;
+    Ok(Some(check_firewalld(
+        &default_zone,
+        &zones.unwrap_or_default(),
+        ports,
+    )))
+}
+
+/// Returns the output of a command, or `None` if it is missing or fails. The error is the warning for a timeout.
+async fn output_of(
+    binary: &str,
+    arguments: &[&str],
+    limit: Duration,
+) -> Result<Option<String>, HostCheckResult> {
     let mut command = Command::from(child_command(binary));
     command.args(arguments).env("LC_ALL", "C").env_remove("LANGUAGE");
-    let output = timeout(COMMAND_TIMEOUT, command.kill_on_drop(true).output()).await;
-    let output = output.ok()?.ok()?;
-    output
-        .status
-        .success()
-        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+    let Ok(output) = timeout(limit, command.kill_on_drop(true).output()).await else {
+        return Err(HostCheckResult::warning(
+            CHECK,
+            format!(
+                "{binary} did not respond within {} s, so the daemons' ports may be closed",
+                limit.as_secs()
+            ),
+            format!("as root, check them with '{binary} {}'", arguments.join(" ")),
+        ));
+    };
+    let output = output.ok().filter(|output| output.status.success());
+    Ok(output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()))
 }
 
 /// Checks the output of `ufw status verbose`. Returns `None` if ufw is not active.
@@ -175,6 +199,18 @@ mod tests {
             "Status: active\nDefault: {policy} (incoming), allow (outgoing), disabled (routed)\n\nTo  Action  From\n{rules}\n"
         );
         check_ufw(&status, &[7_444]).expect("ufw is active")
+    }
+
+    #[tokio::test]
+    async fn command_that_times_out_does_not_count_as_a_missing_firewall() {
+        let warning = output_of("sleep", &["60"], Duration::ZERO)
+            .await
+            .expect_err("a timeout");
+        assert_eq!(warning.fix, "as root, check them with 'sleep 60'");
+        assert!(matches!(
+            output_of("/nonexistent", &[], COMMAND_TIMEOUT).await,
+            Ok(None)
+        ));
     }
 
     #[test]
