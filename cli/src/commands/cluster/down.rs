@@ -28,16 +28,16 @@ pub(super) async fn run(args: &ClusterFileArgs, app: &mut CliInvocation<'_>) -> 
                 "run the command on that host",
             ));
         }
-        app.info(&format!(
-            "'cluster up' has not created a cluster named {} on this host; nothing to do",
-            file.name
-        ));
         // A provider that an administrator runs here has its credential in the same directory.
-        return if state.providers()?.is_empty() {
-            state.remove()
-        } else {
-            Ok(())
-        };
+        if state.providers()?.is_empty() {
+            state.remove()?;
+        }
+        return Err(CliError::new(
+            Code::NotFound,
+            format!("cluster {}", file.name),
+            "this user has no record of it on this host, so no machine was destroyed",
+            "if the cluster still exists, run the command as the user and on the host that ran 'cluster up'",
+        ));
     };
     let (cluster, mut providers) = (record.cluster_id(), Vec::new());
     state.check_owner(cluster)?;

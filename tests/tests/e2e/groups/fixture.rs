@@ -344,6 +344,8 @@ impl GroupCluster {
         let link_prefixes =
             Vec::from_iter(subdirectories(&self.path("m")).iter().map(|root| file_name(root)));
         self.cluster.ok("cluster down --yes");
+        // Without a record, the command cannot know that the machines are gone.
+        self.cluster.run("cluster down --yes").assert_error(3, "BH-E0060");
         let mut left = resources.leaks(directory);
         let addresses = CommandOutput::run(Command::new("ip").arg("address"), b"").success();
         let is_ours = |line: &&str| {
