@@ -45,7 +45,7 @@ enum ProviderCommand {
         #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
         manager: Vec<String>,
     },
-    /// Check that the provider follows the rules of the protocol, by creating and destroying two machines
+    /// Check that the provider follows the rules of the protocol, by creating and destroying three machines
     Check(ProviderArgs),
     /// Destroy a stopped machine that the cluster does not know, with its data. Run it on the provider's host, as the provider's user
     Destroy {
