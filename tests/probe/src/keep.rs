@@ -72,7 +72,8 @@ fn add(directory: &Path, word: &str) -> io::Result<()> {
         .append(true)
         .create(true)
         .open(directory.join("kept"))?;
-    writeln!(file, "{word}")?;
+    // With one write, a kill cannot separate a word from its newline.
+    file.write_all(format!("{word}\n").as_bytes())?;
     file.sync_all()
 }
 
