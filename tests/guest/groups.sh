@@ -71,7 +71,7 @@ check_nodes() {
 send_requests() {
     local nodes= listed address availability
     while [ ! -e done ]; do
-        listed=$(bulkhead node ls --filter state=ready --format '{{.Address}} {{.Availability}}' 2>/dev/null) && nodes=$listed
+        listed=$(bulkhead node ls --filter role=worker --filter state=ready --format '{{.Address}} {{.Availability}}' 2>/dev/null) && nodes=$listed
         while read -r address availability; do
             address=${address%:*}
             if grep -qwF "$address" first-addresses; then
