@@ -2,5 +2,6 @@
 
 pub mod audit;
 pub mod authz;
+pub(crate) mod departure;
 pub(crate) mod users;
 pub(crate) mod visibility;

@@ -28,6 +28,7 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use crate::auth::authz::{Principal, stale_replica_error};
+use crate::auth::departure::is_departing;
 use crate::ca::admission::{self, AdmissionDecision, AdmissionRequest};
 use crate::ca::clone_detection::{self, ClonedNodeReport};
 use crate::ca::proof::{KeyPossessionProofError, UnverifiedNodeIdentity};
@@ -357,6 +358,9 @@ impl EnrollmentService {
         };
         let state = self.fresh_state()?;
         let proved = claim.check(&state, context.now_ms()).map_err(|error| match error {
+            KeyPossessionProofError::Unknown if is_departing(&state, &request.node_id, context.now_ms()) => {
+                unknown_caller(NOT_LISTED)
+            }
             KeyPossessionProofError::Unknown => deny(NOT_LISTED),
             KeyPossessionProofError::Forged(reason) => deny(reason),
             KeyPossessionProofError::Superseded(node, key) => {
@@ -520,6 +524,11 @@ impl Enrollment for EnrollmentService {
                 return Ok(list());
             }
             Ok(_) => KeyPossessionProofError::Unknown,
+            Err(KeyPossessionProofError::Unknown)
+                if is_departing(&state, &request.node_id, context.now_ms()) =>
+            {
+                return Err(unknown_caller(NOT_LISTED));
+            }
             Err(error) => error,
         };
         let (from, detail) = (

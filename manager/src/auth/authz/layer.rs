@@ -9,7 +9,7 @@ use bulkhead_identity::{ConnectInfo, PeerIdentity};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::net::source_prefix;
 use bulkhead_proto::permission::{Permission, UserAccess};
-use bulkhead_proto::wire::{Instance, InstancePhase, User};
+use bulkhead_proto::wire::User;
 use bulkhead_proto::{CODE_KEY, CallerClass, CallerKeyCheck, ClusterId, Code, Method, limits};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -27,6 +27,7 @@ use super::{
     lagging_replica_error, over_budget_error, root_rotated_error, stale_replica_error, unlisted_key_error,
 };
 use crate::auth::audit::AuditBuffer;
+use crate::auth::departure;
 use crate::auth::users::{self, AuthenticateError};
 use crate::ca::clone_detection::{self, ClonedNodeReport};
 use crate::cpu_budget::{CpuAccount, CpuBudget};
@@ -38,8 +39,6 @@ use crate::status_error::error_status;
 /// Path prefix of the health service. It only reports whether this manager is serving, so any authenticated
 /// client may call it.
 const HEALTH_PATH_PREFIX: &str = "/grpc.health.v1.Health/";
-/// The time in which a node learns that its group has removed it. A provider can keep the machine for any longer time.
-const REMOVAL_NOTICE_MS: u64 = 5 * 60_000;
 
 /// A layer that wraps every service of a server in [`AuthzService`].
 #[derive(Debug, Clone)]
@@ -345,7 +344,7 @@ impl RpcAuthorizer {
                     });
                 }
                 AuthzDecision::Denied => denied(principal.caller),
-                AuthzDecision::Unlisted if self.is_being_destroyed(principal) => {
+                AuthzDecision::Unlisted if self.is_departing(principal) => {
                     return Err(self.unlisted_error(principal));
                 }
                 AuthzDecision::Unlisted => self.unlisted_error(principal),
@@ -364,17 +363,11 @@ impl RpcAuthorizer {
         Err(error)
     }
 
-    /// Returns whether the caller's group has just removed it, and its machine still exists. A node learns of its removal from a
-    /// denial, which is then no sign of an attack.
-    fn is_being_destroyed(&self, principal: &Principal) -> bool {
-        let Some(certificate) = &principal.certificate else {
-            return false;
-        };
-        let node = certificate.subject().node;
-        let (state, now_ms) = (self.listing.state(), self.clock.now_ms());
-        state
-            .all::<Instance>()
-            .any(|instance| has_just_removed(instance, node.as_bytes(), now_ms))
+    fn is_departing(&self, principal: &Principal) -> bool {
+        principal.certificate.as_ref().is_some_and(|certificate| {
+            let node = certificate.subject().node;
+            departure::is_departing(&self.listing.state(), node.as_bytes(), self.clock.now_ms())
+        })
     }
 
     /// Reports the caller as a copy of a node if it uses a key that the node has replaced with a newer one.
@@ -485,28 +478,5 @@ impl RpcAuthorizer {
             .as_ref()
             .filter(|_| principal.caller == CallerClass::User)?;
         users::user_of(&self.listing.state(), certificate).map(read)
-    }
-}
-
-fn has_just_removed(instance: &Instance, node: &[u8], now_ms: i64) -> bool {
-    instance.phase() == InstancePhase::Destroying
-        && now_ms.abs_diff(instance.phase_since) < REMOVAL_NOTICE_MS
-        && (instance.node_id == node || instance.worker_node_id == node)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn machine_that_its_provider_keeps_does_not_stay_exempt_from_the_audit_log() {
-        let instance = Instance {
-            phase: InstancePhase::Destroying.into(),
-            node_id: vec![1; 16],
-            ..Default::default()
-        };
-        assert!(has_just_removed(&instance, &[1; 16], 1_000));
-        assert!(!has_just_removed(&instance, &[2; 16], 1_000));
-        assert!(!has_just_removed(&instance, &[1; 16], 3_600_000));
     }
 }

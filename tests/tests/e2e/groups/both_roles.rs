@@ -14,6 +14,8 @@ fn three_machines_keep_their_volume_through_updates_and_the_loss_of_a_machine() 
     machines.deploy();
     roll(&machines, 1);
     roll(&machines, 2);
+    let denials = cluster.list("audit --filter action=deny");
+    assert!(denials.is_empty(), "{denials:?}");
 
     // The provider restarts a machine that holds a volume.
     let (before, holder) = (machines.instances(), text(&cluster.list("volume ls")[0], "node"));
