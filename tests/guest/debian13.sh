@@ -8,7 +8,7 @@ NETNS=bulkhead-debian13 GUEST_RELEASE=trixie GUEST_KERNEL=6.12 GUEST_EXTRAS=uidm
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 
-PHASES=(disk host firewall first_manager reboot down group wrong_package roll)
+PHASES=(disk host install firewall first_manager crash reboot down group wrong_package roll)
 ADDRESS=$(guest_address server1)
 # The daemons run as other users, and their sockets need short paths.
 peers=/var/tmp/$NETNS
@@ -30,11 +30,14 @@ create_web_service() {
 }
 
 prepare_guest_root() {
-    # The guest has no mirror, and already has a network configuration and host keys.
+    # The guest has no mirror, and already has a network configuration, a locale and host keys.
     : >"$1/etc/apt/sources.list"
-    echo '{network: {config: disabled}, ssh_deletekeys: false, ssh_genkeytypes: [ed25519], apt: {preserve_sources_list: true}}' \
+    echo '{network: {config: disabled}, ssh_deletekeys: false, ssh_genkeytypes: [ed25519], locale: false}' \
         >"$1/etc/cloud/cloud.cfg.d/test.cfg"
     chroot "$1" systemctl -q disable docker.service docker.socket containerd.service
+    # These cost emulated CPU time and do not affect Bulkhead.
+    chroot "$1" systemctl -q mask user@.service
+    rm "$1"/usr/lib/systemd/system-generators/{netplan,systemd-{ssh,gpt-auto,sysv,hibernate-resume}-generator}
     printf 'DefaultTimeoutStartSec=10min\nDefaultDeviceTimeoutSec=10min\n' >>"$1/etc/systemd/system.conf"
 }
 
@@ -57,6 +60,10 @@ phase_disk() {
 start_over() {
     phase_stop
     create_network
+}
+
+# Unpacks the package for the peers, and offers it to the guest over HTTP.
+serve_package() {
     mkdir -m 755 "$peers" "$peers/www"
     dpkg-deb -x "$deb" "$peers/package"
     cp "$deb" "$peers/www/1.deb"
@@ -75,17 +82,22 @@ phase_host() {
     start_over
     power_on server1
     wait_for "the guest accepts SSH connections" on server1 true
-    on server1 'cat >/tmp/bulkhead.deb' <"$deb"
     on server1 bash --norc -euo pipefail <<'END'
 grep '^13\.' /etc/debian_version
-systemctl unmask apparmor && systemctl start apparmor
-ufw allow 22/tcp && ufw --force enable
+systemctl unmask apparmor
+systemctl start apparmor
+ufw allow 22/tcp
+ufw --force enable
 systemctl start docker
 tar -C /usr -c bin/busybox | docker import - busybox
 docker run --detach --name neighbor --publish 9090:80 busybox /bin/busybox httpd -f -h /bin
 grep -x 'docker-default (enforce)' "/proc/$(pgrep -x busybox)/attr/current"
-apt-get install -qy /tmp/bulkhead.deb </dev/null
 END
+}
+
+phase_install() {
+    serve_package
+    on server1 'cat >/tmp/bulkhead.deb && apt-get install -qy /tmp/bulkhead.deb' <"$deb"
     pass "the package installs next to ufw, Docker and enforced AppArmor profiles"
 }
 
@@ -107,7 +119,8 @@ phase_firewall() {
     on -n server1 'ufw allow bulkhead-worker && ufw allow 8080:8081/tcp'
     for output in "$ADDRESS":{8080,8081,9090} "$SUBNET.1:8080"; do wait_for "$output responds" responds "$output"; done
     bulkhead exec -T here -- /bin/busybox touch /data/file </dev/null
-    on -n server1 'bulkhead doctor && ! dmesg | grep "apparmor=\"DENIED\""'
+    on -n server1 '! dmesg | grep "apparmor=.DENIED"'
+    on -n server1 bulkhead doctor | grep 'ufw is active, and allows'
     pass "with the profile, the mesh works in both directions, and AppArmor denies nothing"
 
     on -n server1 'ufw delete allow bulkhead-worker && dpkg --purge bulkhead && ! pgrep bulkhead'
@@ -130,7 +143,7 @@ node_timeout: 60s
 providers:
   guest: {type: exec, command: $repository/tests/guest/cloud-init-provider, list_lag: 0s, settings: {cache: $GUEST_CACHE}, $2}
 groups:
-  debian: {size: 1, image: images/$1, join_timeout: 20m, replace_after: 20m, $3}
+  debian: {size: 1, image: images/$1, join_timeout: 1h, replace_after: 20m, $3}
 END
 }
 
@@ -155,15 +168,35 @@ END
 
 phase_first_manager() {
     start_over
+    serve_package
     describe_cluster 1.deb "" "role: both"
     # Without systemd, the provider stays in this network namespace.
     native unshare --mount sh -c '[ ! -d /run/systemd ] || mount -t tmpfs none /run/systemd; exec bulkhead cluster up'
     has_node '.roles == ["manager", "worker"]'
-    create_web_service --name web --publish 8080:8080
+    bulkhead volume create data --size 32m
+    create_web_service --name web --publish 8080:8080 --volume data:/data
     wait_for "the service responds" responds "$ADDRESS:8080"
+    bulkhead exec -T web -- /bin/busybox dd of=/data/file conv=fsync <<<kept
+    bulkhead node logs "$(machine_name)" | grep 'running the image stock'
+    bulkhead doctor "$(machine_name)"
     on -n server1 'test -d /sys/module/drbd && ss -Hltn sport = 7445 | grep . && cloud-init status --wait --long'
     pass "cluster up makes stock Debian a manager and a worker, with the files and settings of os.yml"
     expect_secret_is_private
+}
+
+has_data() { [ "$(bulkhead exec -T web -- /bin/busybox cat /data/file </dev/null)" = kept ]; }
+
+expect_recovery() {
+    wait_for "the service responds" responds "$ADDRESS:8080"
+    wait_for "the node is ready" has_node true
+    wait_for "the volume has its data" has_data
+}
+
+phase_crash() {
+    on -n server1 systemctl kill --kill-whom=main --signal=KILL bulkhead-machine
+    wait_for "the unit has restarted" on -n server1 'systemctl show -P NRestarts bulkhead-machine | grep -x 1'
+    expect_recovery
+    pass "systemd restarts a killed init, and the cluster returns"
 }
 
 has_other_boot_id() { on -n server1 "! grep $1 /proc/sys/kernel/random/boot_id"; }
@@ -172,10 +205,9 @@ phase_reboot() {
     local before
     before=$(on -n server1 cat /proc/sys/kernel/random/boot_id)
     close_ssh_connections server1
-    bulkhead node reboot --force --detach "$(machine_name)"
+    bulkhead node reboot --force --yes --detach "$(machine_name)"
     wait_for "the guest has rebooted" has_other_boot_id "$before"
-    wait_for "the service responds" responds "$ADDRESS:8080"
-    wait_for "the node is ready" has_node true
+    expect_recovery
     pass "node reboot restarts the kernel, and the cluster returns"
 }
 
@@ -186,7 +218,7 @@ phase_down() {
 
 commit_workers() {
     describe_cluster "$1" "remote: true, images: images" "role: worker, update: {order: stop-first}"
-    bulkhead group commit --detach
+    bulkhead group commit --detach --yes
 }
 
 runs_image() {
@@ -196,6 +228,7 @@ runs_image() {
 
 phase_group() {
     start_over
+    serve_package
     start_manager
     wait_for "the cluster is signed" bulkhead trust init --yes
     bulkhead user create guest --role provisioner >"$peers/token"
