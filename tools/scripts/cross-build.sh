@@ -3,7 +3,8 @@
 # Usage: tools/scripts/cross-build.sh aarch64-unknown-linux-gnu|aarch64-apple-darwin CARGO-ARGUMENT...
 set -euo pipefail
 
-ZIG_VERSION=0.14.1
+# The linker of Zig 0.14 crashes on the objects of AWS-LC.
+ZIG_VERSION=0.17.1
 ZIGBUILD_VERSION=0.24.1
 
 fail() { printf 'cross-build: %s\n' "$1" >&2; exit 1; }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{self, cipher_suite, kx_group};
+use rustls::crypto::aws_lc_rs::{self, cipher_suite, kx_group};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -19,6 +19,8 @@ use crate::environment::{Clock as _, SystemClock};
 
 /// The cipher suites and key exchange groups, in order of preference. They are explicit because the library's
 /// defaults change between versions, and a different first group can double the cost of a handshake.
+///
+/// A client also offers the X25519 half of its hybrid key share, so a peer of release 0.1.0 needs no second round trip.
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     Arc::new(CryptoProvider {
         cipher_suites: vec![
@@ -26,12 +28,12 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
             cipher_suite::TLS13_AES_128_GCM_SHA256,
             cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
         ],
-        kx_groups: vec![kx_group::X25519, kx_group::SECP256R1],
-        ..ring::default_provider()
+        kx_groups: vec![kx_group::X25519MLKEM768, kx_group::X25519, kx_group::SECP256R1],
+        ..aws_lc_rs::default_provider()
     })
 });
 
-/// Returns the rustls crypto provider that uses the `ring` crate, so that no process-wide default applies.
+/// Returns the rustls crypto provider that uses AWS-LC, so that no process-wide default applies.
 pub fn provider() -> Arc<CryptoProvider> {
     PROVIDER.clone()
 }
@@ -51,7 +53,7 @@ impl TimeProvider for SystemTimeProvider {
 pub fn server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
     ServerConfig::builder_with_details(provider(), Arc::new(SystemTimeProvider))
         .with_protocol_versions(&[&TLS13])
-        .expect("ring has cipher suites of TLS 1.3")
+        .expect("the provider has cipher suites of TLS 1.3")
 }
 
 /// Starts a server configuration for a published port. It also allows TLS 1.2, because the cluster does not control
@@ -75,7 +77,7 @@ pub fn ingress_server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
 pub fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
     ClientConfig::builder_with_details(provider(), Arc::new(SystemTimeProvider))
         .with_protocol_versions(&[&TLS13])
-        .expect("ring has cipher suites of TLS 1.3")
+        .expect("the provider has cipher suites of TLS 1.3")
 }
 
 /// Completes a TLS client configuration: sets one ALPN protocol and the optional client certificate `own`,

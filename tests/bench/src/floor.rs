@@ -27,7 +27,7 @@ const NAME: &str = "floor.invalid";
 pub(crate) async fn tls_round_trips(count: usize) -> anyhow::Result<Vec<Duration>> {
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = rcgen::CertificateParams::new(vec![NAME.to_owned()])?.self_signed(&key)?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let versions = [&rustls::version::TLS13];
     let server = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions)?

@@ -79,7 +79,7 @@ pub(crate) fn client_hello(bytes: &[u8]) {
 
 pub(crate) fn client_hellos() -> Vec<Vec<u8>> {
     let config =
-        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .expect("supported versions")
             .with_root_certificates(rustls::RootCertStore::empty())

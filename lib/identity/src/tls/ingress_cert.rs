@@ -1,12 +1,16 @@
 //! Ingress certificates, with which the proxy terminates TLS for external clients. They come from a user's
 //! secret, not from the cluster's CA.
 
-use bulkhead_platform::tls::ingress_server_builder;
-use rustls::ServerConfig;
+use bulkhead_platform::tls::{ingress_server_builder, provider};
+use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
+use rustls::{ServerConfig, SignatureScheme};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use std::fmt;
 use std::sync::Arc;
+
+/// Size of the SubjectPublicKeyInfo of an RSA key with 4096 bits and the longest exponent, which has 33 bits.
+const MAX_PUBLIC_KEY_BYTES: usize = 552;
 
 /// A certificate with its intermediates and private key.
 #[derive(Clone)]
@@ -32,23 +36,31 @@ pub enum IngressCertificateError {
     /// The key does not match the certificate, or its type is not supported.
     #[error("the private key does not match the first certificate, which must be the server certificate")]
     KeyMismatch(#[source] rustls::Error),
+    /// Handshakes with the key would take too much CPU time.
+    #[error("the private key is too large; use P-256, P-384, Ed25519, or RSA with at most 4096 bits")]
+    KeyTooLarge,
 }
 
 impl IngressCertificate {
     /// Parses certificates and a key, in any order. The first certificate must be the server's.
     ///
     /// # Errors
-    /// Fails if either is missing, or they do not match.
+    /// Fails if either is missing, they do not match, or the key is too large.
     pub fn from_pem(pem: &[u8]) -> Result<Self, IngressCertificateError> {
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
         let certificates = certificates.ok().filter(|all| !all.is_empty());
         let certificates = certificates.ok_or(IngressCertificateError::NoCertificate)?;
         let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| IngressCertificateError::NoKey)?;
+        let certified = CertifiedKey::from_der(certificates, key, &provider())
+            .map_err(IngressCertificateError::KeyMismatch)?;
+        if is_too_large(&*certified.key) {
+            return Err(IngressCertificateError::KeyTooLarge);
+        }
         let config = ingress_server_builder()
             .with_no_client_auth()
-            .with_single_cert(certificates, key);
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
         Ok(Self {
-            config: Arc::new(config.map_err(IngressCertificateError::KeyMismatch)?),
+            config: Arc::new(config),
             pem: pem.to_vec(),
         })
     }
@@ -71,6 +83,15 @@ impl IngressCertificate {
         config.alpn_protocols = vec![offered.find(|protocol| protocol == b"http/1.1").unwrap_or(first)];
         Arc::new(config)
     }
+}
+
+/// All stacks share the proxy that signs with this key. A proxy of release 0.1.0 cannot load a larger one either.
+fn is_too_large(key: &dyn SigningKey) -> bool {
+    key.choose_scheme(&[SignatureScheme::ECDSA_NISTP521_SHA512])
+        .is_some()
+        || key
+            .public_key()
+            .is_none_or(|public| public.len() > MAX_PUBLIC_KEY_BYTES)
 }
 
 impl PartialEq for IngressCertificate {
@@ -101,7 +122,7 @@ mod tests {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(certificate.der().clone()).expect("a trust anchor");
         for (offered, expected) in [(&[&TLS12][..], &TLS12), (&[&TLS12, &TLS13][..], &TLS13)] {
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
+            let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
             let config = rustls::ClientConfig::builder_with_provider(provider)
                 .with_protocol_versions(offered)
                 .expect("supported versions")
@@ -117,6 +138,16 @@ mod tests {
             let connected = connected.expect("the client completes the handshake");
             assert_eq!(connected.get_ref().1.protocol_version(), Some(expected.version));
         }
+    }
+
+    #[test]
+    fn large_keys_are_rejected() {
+        let error = |pem: &[u8]| IngressCertificate::from_pem(pem).err();
+        let too_large = Some(IngressCertificateError::KeyTooLarge);
+        assert_eq!(error(include_bytes!("testdata/rsa-4096.pem")), None);
+        assert_eq!(error(include_bytes!("testdata/rsa-4608.pem")), too_large);
+        assert_eq!(error(include_bytes!("testdata/p-384.pem")), None);
+        assert_eq!(error(include_bytes!("testdata/p-521.pem")), too_large);
     }
 
     #[test]

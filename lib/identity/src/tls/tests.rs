@@ -379,7 +379,14 @@ fn tls_key_exchange_groups_and_cipher_suites_are_pinned() {
     let providers = callers.iter().map(rustls::ClientConfig::crypto_provider);
     for provider in providers.chain([server.crypto_provider()]) {
         let groups: Vec<_> = provider.kx_groups.iter().map(|group| group.name()).collect();
-        assert_eq!(groups, [NamedGroup::X25519, NamedGroup::secp256r1]);
+        assert_eq!(
+            groups,
+            [
+                NamedGroup::X25519MLKEM768,
+                NamedGroup::X25519,
+                NamedGroup::secp256r1
+            ]
+        );
         let suites: Vec<_> = provider.cipher_suites.iter().map(|suite| suite.suite()).collect();
         let wanted = [
             CipherSuite::TLS13_AES_256_GCM_SHA384,
@@ -387,6 +394,43 @@ fn tls_key_exchange_groups_and_cipher_suites_are_pinned() {
             CipherSuite::TLS13_CHACHA20_POLY1305_SHA256,
         ];
         assert_eq!(suites, wanted);
+    }
+}
+
+#[tokio::test]
+async fn key_exchange_is_post_quantum_and_falls_back_without_a_retry() {
+    use rustls::{HandshakeKind, NamedGroup, ServerConfig};
+    let own = credentials(&authority(), Role::Manager, 1);
+    let current = server_config(&own);
+    let mut classical = current.crypto_provider().as_ref().clone();
+    classical
+        .kx_groups
+        .retain(|group| group.name() != NamedGroup::X25519MLKEM768);
+    let previous = ServerConfig::builder_with_provider(Arc::new(classical))
+        .with_safe_default_protocol_versions()
+        .expect("TLS 1.3")
+        .with_no_client_auth()
+        .with_cert_resolver(current.cert_resolver.clone());
+    for (server, expected) in [
+        (current, NamedGroup::X25519MLKEM768),
+        (previous, NamedGroup::X25519),
+    ] {
+        let client = client_config(Some(&own), &own.bundle, ExpectedServerIdentity::AnyManager);
+        let name = crate::x509::certificate::manager_name(CLUSTER)
+            .try_into()
+            .expect("a DNS name");
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let (connected, _accepted) = tokio::try_join!(
+            tokio_rustls::TlsConnector::from(Arc::new(client)).connect(name, near),
+            tokio_rustls::TlsAcceptor::from(Arc::new(server)).accept(far),
+        )
+        .expect("a handshake");
+        let session = connected.get_ref().1;
+        assert_eq!(
+            session.negotiated_key_exchange_group().map(|group| group.name()),
+            Some(expected)
+        );
+        assert_eq!(session.handshake_kind(), Some(HandshakeKind::Full));
     }
 }
 

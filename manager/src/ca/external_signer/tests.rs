@@ -95,7 +95,7 @@ impl FakeSignerServer {
         let names = ["localhost".to_owned(), "127.0.0.1".to_owned()];
         let params = CertificateParams::new(names).expect("names");
         let server_certificate = params.self_signed(&key).expect("signed").der().clone();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let mut roots = rustls::RootCertStore::empty();
         let root = CertificateDer::from(trusts.root_der().to_vec());
         roots.add(root).expect("a root");

@@ -48,13 +48,14 @@ pub(super) fn write_certificates(directory: &Path, addresses: &[SocketAddr]) -> 
     let client = rcgen::CertificateParams::default().signed_by(&client_key, &ca)?;
     let mut roots = RootCertStore::empty();
     roots.add(ca.der().clone())?;
-    let mut config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_client_auth_cert(
-            vec![client.der().clone()],
-            PrivateKeyDer::Pkcs8(client_key.serialize_der().into()),
-        )?;
+    let mut config =
+        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(
+                vec![client.der().clone()],
+                PrivateKeyDer::Pkcs8(client_key.serialize_der().into()),
+            )?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
 }

@@ -4,7 +4,7 @@ use crate::threads::ForwardingThreads;
 use bulkhead_identity::tls::ingress_cert::{IngressCertificate, IngressCertificateError};
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use rustls::ServerConfig;
-use rustls::crypto::ring::Ticketer;
+use rustls::crypto::aws_lc_rs::Ticketer;
 use rustls::server::NoServerSessionStorage;
 use std::fmt;
 use std::sync::Arc;

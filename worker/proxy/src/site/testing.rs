@@ -119,7 +119,7 @@ pub(crate) fn client_config(
     roots: RootCertStore,
     version: &'static SupportedProtocolVersion,
 ) -> ClientConfig {
-    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_protocol_versions(&[version])
         .expect("a supported version")
         .with_root_certificates(roots)
