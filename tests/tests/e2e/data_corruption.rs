@@ -289,7 +289,8 @@ fn all_logs_corrupt_stops_cluster(cluster: &TestCluster) {
 fn assert_start_fails(cluster: &TestCluster, victim: &str, words: &[&str]) {
     let seen = cluster.log(victim).len();
     // The command may or may not see the manager respond before it exits.
-    cluster.run(&format!("dev start {victim}"));
+    let start = cluster.run(&format!("dev start {victim}")).describe();
+    assert!(!start.contains("the daemon does not respond"), "{start}");
     eventually(&format!("{victim} stops permanently"), || {
         let status = cluster.status(victim);
         (status["state"] == "killed")

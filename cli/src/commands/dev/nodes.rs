@@ -22,8 +22,6 @@ const LEADER: &str = "leader";
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time until a started daemon responds.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-/// Number of exits during startup after which a daemon counts as having failed to start.
-const MAX_STARTUP_EXITS: usize = 3;
 
 /// Prints the status of each node of the local development cluster.
 pub(super) async fn status(
@@ -159,22 +157,24 @@ pub(super) async fn start(
             wait_for_node(START_TIMEOUT, node, "the daemon does not respond", responding).await?;
         } else {
             simulated::clear_ready(directory, node);
-            unit::spawn(directory, &cluster, node)?;
-            wait_until_started(directory, node).await?;
+            start_unit(directory, &cluster, node).await?;
         }
         app.show_item_name(&ObjectName::local(name))?;
     }
     Ok(Exit::Done)
 }
 
-/// Waits until a node's daemon responds. Fails if it keeps exiting.
-pub(super) async fn wait_until_started(directory: &ClusterDir, node: &DevNode) -> Result<(), CliError> {
-    let before = unit::exit_history(&directory.log(node)).0;
+/// Starts a node's unit, and waits until its daemon responds. Fails if the daemon stops or keeps exiting.
+pub(super) async fn start_unit(
+    directory: &ClusterDir,
+    cluster: &DevCluster,
+    node: &DevNode,
+) -> Result<(), CliError> {
+    let mut started = unit::spawn(directory, cluster, node)?;
     let responding = async {
         while local_status(directory, node).await.is_none() && !simulated::is_ready(directory, node) {
-            let (exits, last_error) = unit::exit_history(&directory.log(node));
-            if exits >= before + MAX_STARTUP_EXITS {
-                return Err(last_error);
+            if let Some(reason) = started.startup_failure() {
+                return Err(reason);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

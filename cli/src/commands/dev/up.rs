@@ -249,13 +249,10 @@ async fn start_cluster(
 ) -> Result<(), CliError> {
     let all = directory.group(cluster);
     all.create().map_err(|e| io_error(directory.path(), &e))?;
-    for node in cluster.real_nodes() {
-        unit::spawn(directory, cluster, node)?;
-    }
     try_join_all(
         cluster
             .real_nodes()
-            .map(|node| nodes::wait_until_started(directory, node)),
+            .map(|node| nodes::start_unit(directory, cluster, node)),
     )
     .await?;
 

@@ -25,6 +25,8 @@ const RESTART_BACKOFF: BackoffPolicy = BackoffPolicy {
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// Exit codes of a manager that a restart cannot fix: a corrupt store and an invalid configuration.
 const FATAL_EXIT_CODES: [i32; 2] = [65, 78];
+/// Number of exits during startup after which a daemon counts as having failed to start.
+const MAX_STARTUP_EXITS: usize = 3;
 
 /// The number that is added to a development worker's user ID to get the user ID of its proxy. It is larger
 /// than the maximum number of nodes, so that the IDs never collide.
@@ -32,8 +34,27 @@ const PROXY_UID_OFFSET: u32 = 0x100;
 /// Prefix of the log lines that a node's supervisor process writes, as opposed to the daemon's lines.
 const EXIT_LOG_PREFIX: &str = "unit: ";
 
+/// A unit that this process has started. It keeps running when this value is dropped.
+#[derive(Debug)]
+pub struct StartedUnit {
+    process: std::process::Child,
+    log: PathBuf,
+    /// The number of exits that earlier units of the node have logged.
+    earlier_exits: usize,
+}
+
+impl StartedUnit {
+    /// Returns the daemon's last log line if the unit no longer restarts it, or if it keeps exiting.
+    pub fn startup_failure(&mut self) -> Option<String> {
+        // The log is read second, so that it is complete if the unit has exited.
+        let is_running = matches!(self.process.try_wait(), Ok(None));
+        let (exits, last_line) = exit_history(&self.log);
+        (!is_running || exits >= self.earlier_exits + MAX_STARTUP_EXITS).then_some(last_line)
+    }
+}
+
 /// Returns how often a node's daemon has exited, and its last log line.
-pub fn exit_history(log: &Path) -> (usize, String) {
+fn exit_history(log: &Path) -> (usize, String) {
     let log = std::fs::read(log).unwrap_or_default(); // the log may not exist yet
     let log = String::from_utf8_lossy(&log);
     let exit_count = log
@@ -68,8 +89,13 @@ pub fn binary_path(name: &str) -> Result<PathBuf, ClientError> {
 
 /// Starts a node's unit: the supervisor process that runs and restarts its daemon. The unit outlives this command.
 /// The current executable must be the CLI, whose command `dev unit` calls [`run`].
-pub fn spawn(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Result<(), ClientError> {
+pub fn spawn(
+    directory: &ClusterDir,
+    cluster: &DevCluster,
+    node: &DevNode,
+) -> Result<StartedUnit, ClientError> {
     let log = directory.log(node);
+    let (earlier_exits, _) = exit_history(&log);
     let output = || {
         let file = std::fs::File::options().create(true).append(true).open(&log);
         file.map_err(|e| io_error(&log, &e))
@@ -96,9 +122,11 @@ pub fn spawn(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Re
         Some(network) => network.connect(node)?.run(|| unit.spawn()),
         None => unit.spawn(),
     };
-    spawned
-        .map(drop) // not awaited: the unit exits with the node
-        .map_err(|e| io_error(directory.path(), &e))
+    Ok(StartedUnit {
+        process: spawned.map_err(|e| io_error(directory.path(), &e))?,
+        log,
+        earlier_exits,
+    })
 }
 
 /// Supervises a node's daemon until SIGTERM, or until the daemon exits and should not be restarted.
@@ -236,6 +264,22 @@ mod tests {
     use std::os::unix::process::ExitStatusExt;
 
     use super::*;
+
+    #[test]
+    fn startup_fails_after_one_exit_only_if_the_unit_has_exited_too() -> std::io::Result<()> {
+        let log = tempfile::NamedTempFile::new()?;
+        std::fs::write(&log, format!("corrupt store\n{EXIT_LOG_PREFIX}exited\n"))?;
+        let mut cat = std::process::Command::new("cat");
+        let mut unit = StartedUnit {
+            process: cat.stdin(std::process::Stdio::piped()).spawn()?,
+            log: log.path().to_owned(),
+            earlier_exits: 0,
+        };
+        assert_eq!(unit.startup_failure(), None);
+        unit.process.wait()?; // closes its input
+        assert_eq!(unit.startup_failure().as_deref(), Some("corrupt store"));
+        Ok(())
+    }
 
     #[test]
     fn dev_cluster_restarts_a_daemon_unless_it_exited_cleanly_or_with_a_fatal_error() {
