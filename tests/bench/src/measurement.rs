@@ -14,9 +14,6 @@ pub(crate) struct Measurement {
     /// The peers' results, in the same unit. A peer that was skipped has `None`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) peers: BTreeMap<Peer, Option<f64>>,
-    /// The required ratio of Bulkhead's speed to each peer's.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) speed_goals: BTreeMap<Peer, f64>,
 }
 
 impl Measurement {
@@ -25,7 +22,6 @@ impl Measurement {
             value,
             unit,
             peers: BTreeMap::new(),
-            speed_goals: BTreeMap::new(),
         }
     }
 
@@ -47,8 +43,6 @@ pub(crate) enum MeasurementUnit {
     Kibibytes,
     Mebibytes,
     PercentOfCore,
-    /// A cost as a multiple of another cost.
-    Ratio,
     /// A number of unwanted events, such as elections or retries.
     Count,
 }
@@ -65,7 +59,6 @@ impl MeasurementUnit {
             Self::Kibibytes => format!("{value:.1} KiB"),
             Self::Mebibytes => format!("{value:.1} MiB"),
             Self::PercentOfCore => format!("{value:.2}% of a core"),
-            Self::Ratio => format!("{value:.2} ×"),
             Self::Count => thousands(value),
         }
     }
@@ -82,7 +75,6 @@ impl MeasurementUnit {
             | Self::Kibibytes
             | Self::Mebibytes
             | Self::PercentOfCore
-            | Self::Ratio
             | Self::Count => reference / value,
         }
     }

@@ -20,12 +20,8 @@ pub(crate) struct BenchmarkResultRow {
     pub(crate) n: String,
     /// CPU time, with its unit.
     pub(crate) cpu: String,
-    /// A goal that does not depend on a peer. See [`Self::with_speed_goal`] for the others.
-    pub(crate) goal: &'static str,
-    /// Whether the result meets all of its goals. `None` if it has none, or if their peers were skipped.
-    pub(crate) reached: Option<bool>,
-    /// The figure that decides whether `goal` is met, or a remark.
-    pub(crate) against: String,
+    /// Related figures, such as the maximum or the number of retries.
+    pub(crate) remark: String,
     /// The CPU usage of unrelated processes during the measurement, in percent.
     pub(crate) others_percent: Option<f64>,
     /// The median as a number. Only rows that have one are charted and compared with a saved run.
@@ -64,41 +60,18 @@ impl BenchmarkResultRow {
     ///
     /// Panics if Bulkhead's result has not been set.
     pub(crate) fn with_peer(mut self, peer: Peer, median: Option<f64>) -> Self {
-        self.measurement_mut().peers.insert(peer, median);
-        self
-    }
-
-    /// Adds the goal of being at least `factor` times as fast as `peer`, whose result must have been added.
-    ///
-    /// Panics if Bulkhead's result has not been set.
-    pub(crate) fn with_speed_goal(mut self, peer: Peer, factor: f64) -> Self {
-        let measurement = self.measurement_mut();
-        measurement.speed_goals.insert(peer, factor);
-        if let Some(speed) = measurement.speed_relative_to(peer) {
-            self.reached = Some(self.reached.unwrap_or(true) && speed >= factor);
-        }
-        self
-    }
-
-    fn measurement_mut(&mut self) -> &mut Measurement {
         let measurement = self.measurement.as_mut();
-        measurement.expect("a benchmark sets its own result before those of its peers")
+        let measurement = measurement.expect("a benchmark sets its own result before those of its peers");
+        measurement.peers.insert(peer, median);
+        self
     }
 
     /// Returns the row's cells, with one for each of `peers`.
     fn cells(&self, peers: &BTreeSet<Peer>) -> Vec<String> {
-        let speed_goals = self.measurement.iter().flat_map(|result| &result.speed_goals);
-        let speed_goals = speed_goals.map(|(peer, factor)| format!("≥ {factor} × {peer}"));
-        let reached = match self.reached {
-            Some(true) => "yes",
-            Some(false) => "no",
-            None => "",
-        };
         let mut cells =
             Vec::from([&self.what, &self.median, &self.p99, &self.n, &self.cpu].map(String::clone));
         cells.extend(peers.iter().map(|peer| self.peer_cell(*peer).unwrap_or_default()));
-        cells.push(join_non_empty(speed_goals.chain([self.goal.to_owned()])));
-        cells.push(join_non_empty([reached.to_owned(), self.against.clone()]));
+        cells.push(self.remark.clone());
         cells.push(
             self.others_percent
                 .map_or_else(String::new, |percent| format!("{percent:.0}%")),
@@ -114,11 +87,6 @@ impl BenchmarkResultRow {
             measurement.speed_relative_to(peer)?
         ))
     }
-}
-
-fn join_non_empty(parts: impl IntoIterator<Item = String>) -> String {
-    let parts: Vec<String> = parts.into_iter().filter(|part| !part.is_empty()).collect();
-    parts.join(", ")
 }
 
 /// All results, and the machine on which they were measured.
@@ -155,7 +123,7 @@ impl BenchmarkReport {
         let measured = self.peers(Option::is_some);
         let mut headers = Vec::from(["what", "median", "p99", "n", "CPU"].map(str::to_owned));
         headers.extend(measured.iter().map(Peer::to_string));
-        headers.extend(["goal", "reached", "others"].map(str::to_owned));
+        headers.extend(["remark", "others"].map(str::to_owned));
         let rows: Vec<Vec<String>> = self.rows.iter().map(|row| row.cells(&measured)).collect();
         let mut text = format!(
             "\n{}\n\n{}\n{LEGEND}",
@@ -213,7 +181,7 @@ mod tests {
     fn table_has_a_column_for_each_measured_peer_and_names_the_skipped_ones() {
         let mut report = BenchmarkReport::new(BenchmarkMachineInfo::default());
         let row = write_rate(3000.0).with_peer(Peer::Etcd, Some(2000.0));
-        report.add(row.with_peer(Peer::Nomad, None).with_speed_goal(Peer::Etcd, 1.0));
+        report.add(row.with_peer(Peer::Nomad, None));
         report.add(BenchmarkResultRow::failed("theirs", "a line\nand another"));
         let table = report.table();
         let lines: Vec<&str> = table.lines().filter(|line| line.starts_with('|')).collect();
@@ -224,33 +192,12 @@ mod tests {
             lines[0].contains("etcd without TLS") && !lines[0].contains("Nomad"),
             "{table}"
         );
-        assert!(
-            lines[2].contains("| 2,000/s (1.50 ×) | ≥ 1 × etcd without TLS | yes "),
-            "{table}"
-        );
+        assert!(lines[2].contains("| 2,000/s (1.50 ×) |"), "{table}");
         assert!(lines[3].contains("| failed "), "{table}");
         assert!(
             table.contains("Skipped Nomad: `nomad` is not available."),
             "{table}"
         );
         assert!(report.json().contains(r"a line\nand another"));
-    }
-
-    #[test]
-    fn row_is_reached_only_if_every_measured_goal_is() {
-        for (plain, mtls, reached) in [
-            (Some(3000.0), Some(2000.0), Some(true)),
-            (Some(3001.0), Some(2000.0), Some(false)),
-            (Some(3000.0), Some(2001.0), Some(false)),
-            (None, None, None),
-        ] {
-            let row = write_rate(3000.0)
-                .with_peer(Peer::Etcd, plain)
-                .with_peer(Peer::EtcdMtls, mtls);
-            let row = row
-                .with_speed_goal(Peer::Etcd, 1.0)
-                .with_speed_goal(Peer::EtcdMtls, 1.5);
-            assert_eq!(row.reached, reached, "{plain:?} {mtls:?}");
-        }
     }
 }

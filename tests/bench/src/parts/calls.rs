@@ -14,13 +14,6 @@ use crate::traffic::{self, NetworkPath};
 /// Each task's open file limit, which exceeds its number of connections.
 const DESCRIPTORS: u64 = 16_384;
 
-/// The goal that a benchmark result is compared with, as display text and as a number in the result's unit.
-type Goal = (&'static str, f64);
-
-/// The goals for a new connection, a round trip and the throughput.
-const ONE_NODE_GOALS: [Goal; 3] = [("≤ 0.2 ms", 0.2), ("≤ 0.045 ms", 0.045), ("≥ 15 Gbit/s", 15.0)];
-const TWO_NODE_GOALS: [Goal; 3] = [("≤ 0.3 ms", 0.3), ("≤ 0.085 ms", 0.085), ("≥ 5 Gbit/s", 5.0)];
-
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let (count, many) = (
         bench.times(2_000, 50),
@@ -47,16 +40,12 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     });
     let client = client.await?;
     let mut rows = Vec::new();
-    for (path, route, goals) in [
-        (client.loopback_path()?, "plain loopback", None),
-        (client.path_to(&near)?, "on one node", Some(ONE_NODE_GOALS)),
-        (
-            client.path_to(&far)?,
-            "between nodes, mutual TLS",
-            Some(TWO_NODE_GOALS),
-        ),
+    for (path, route) in [
+        (client.loopback_path()?, "plain loopback"),
+        (client.path_to(&near)?, "on one node"),
+        (client.path_to(&far)?, "between nodes, mutual TLS"),
     ] {
-        rows.extend(measure_path(&path, route, goals, count).await?);
+        rows.extend(measure_path(&path, route, count).await?);
     }
     rows.extend(connections::measure(cluster, control, many).await?);
     for name in ["client", "near", "far"] {
@@ -78,7 +67,6 @@ fn allow_many_connections(spec: &mut ServiceSpec) {
 async fn measure_path(
     path: &NetworkPath,
     route: &str,
-    goals: Option<[Goal; 3]>,
     count: usize,
 ) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let _server = traffic::start_echo_server(&path.server)?;
@@ -104,13 +92,10 @@ async fn measure_path(
         ));
     }
     let mut rows = Vec::new();
-    for (at, (what, summary, unit)) in results.into_iter().enumerate() {
+    for (what, summary, unit) in results {
         let summary = summary.context("the benchmark collected no samples")?;
-        let goal = goals.map(|goals| goals[at]);
         let row = BenchmarkResultRow {
             what: format!("{what}, {route}"),
-            goal: goal.map_or("", |(text, _)| text),
-            reached: goal.map(|(_, limit)| unit.improvement(limit, summary.p50) >= 1.0),
             figures: serde_json::json!(summary),
             ..BenchmarkResultRow::default()
         };

@@ -78,15 +78,11 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let peak_mebibytes = peak_bytes as f64 / f64::from(1 << 20);
     let memory = BenchmarkResultRow {
         what: format!("a manager's peak RSS with {most_tasks} tasks"),
-        goal: "≤ 250 MiB",
-        reached: Some(peak_mebibytes <= 250.0),
         ..BenchmarkResultRow::default()
     };
     let stability = BenchmarkResultRow {
         what: format!("elections while {workers} simulated workers create, update and remove tasks"),
-        goal: "no election, none marked down",
-        reached: Some(elections == 0 && downs == 0),
-        against: format!("{downs} marked down"),
+        remark: format!("{downs} marked down"),
         figures: json!({ "terms": elections, "marked_down": downs }),
         ..BenchmarkResultRow::default()
     };
@@ -98,13 +94,11 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
         waiting_row(format!("service rm, {tasks} tasks"), &removals)?,
         BenchmarkResultRow {
             what: format!("rolling update, {tasks} tasks, {workers} at a time"),
-            goal: "≤ 2.5 × the creation",
-            ..relative_row(&updates, creation, 2.5)?
+            ..relative_row(&updates, creation)?
         },
         BenchmarkResultRow {
             what: format!("service create, {most_tasks} tasks"),
-            goal: "≤ 3.7 × the smaller creation",
-            ..relative_row(&largest, creation, 3.7)?
+            ..relative_row(&largest, creation)?
         },
         memory.with_value(peak_mebibytes, MeasurementUnit::Mebibytes),
         stability.with_value(elections as f64, MeasurementUnit::Count),
@@ -117,22 +111,19 @@ fn waiting_row(what: String, times: &CommandTimes) -> anyhow::Result<BenchmarkRe
     let (ratio, spread) = (waiting.p50 / detached.p50, waiting.max / waiting.min - 1.0);
     let row = BenchmarkResultRow {
         what,
-        goal: "≤ 1.1 × detached, runs differ by ≤ 20%",
-        reached: Some(ratio <= 1.1 && spread <= 0.2),
-        against: format!("{ratio:.2} × detached, runs differ by {:.0}%", spread * 100.0),
+        remark: format!("{ratio:.2} × detached, runs differ by {:.0}%", spread * 100.0),
         figures: json!({ "waiting_seconds": times.waiting, "detached_seconds": times.detached }),
         ..BenchmarkResultRow::default()
     };
     Ok(row.with_summary(&waiting, MeasurementUnit::Seconds))
 }
 
-/// Returns an unnamed row for a command that should take at most `max_ratio` times as long as `reference`.
-fn relative_row(seconds: &[f64], reference: f64, max_ratio: f64) -> anyhow::Result<BenchmarkResultRow> {
+/// Returns an unnamed row for a command and its time as a multiple of `creation`.
+fn relative_row(seconds: &[f64], creation: f64) -> anyhow::Result<BenchmarkResultRow> {
     let summary = statistics(seconds)?;
-    let ratio = summary.p50 / reference;
+    let ratio = summary.p50 / creation;
     let row = BenchmarkResultRow {
-        reached: Some(ratio <= max_ratio),
-        against: MeasurementUnit::Ratio.format(ratio),
+        remark: format!("{ratio:.2} × the creation"),
         figures: json!({ "seconds": seconds }),
         ..BenchmarkResultRow::default()
     };

@@ -81,8 +81,6 @@ pub(super) async fn measure(
             BenchmarkResultRow {
                 what: format!("proxy memory per idle connection, {route}"),
                 n: count.to_string(),
-                goal: "≤ 16 KiB",
-                reached: Some(each <= 16.0 * 1024.0),
                 figures: serde_json::json!({ "bytes": each }),
                 ..BenchmarkResultRow::default()
             }
@@ -94,8 +92,6 @@ pub(super) async fn measure(
         BenchmarkResultRow {
             what: format!("a proxy with {many} open connections and {UPSTREAM_COUNT} upstreams"),
             n: "1".to_owned(),
-            goal: "≤ 200 MiB",
-            reached: Some(whole <= 200.0 * MIB),
             figures: serde_json::json!({ "bytes": whole }),
             ..BenchmarkResultRow::default()
         }

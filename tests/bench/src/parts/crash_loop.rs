@@ -19,9 +19,6 @@ use crate::system::memory;
 const REPLICAS: u32 = 40;
 /// The number of times that memory use is sampled. The samples are an equal number of task starts apart.
 const SAMPLES: usize = 20;
-/// The largest memory growth in the last quarter of the run at which memory use still counts as stable. It
-/// allows for the allocator's noise.
-const PLATEAU_MIB: f64 = 2.0;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time allowed for the task starts between two samples, which is far longer than they need.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -45,15 +42,15 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     }
     let (first, last) = (samples[0], samples[SAMPLES - 1]);
     let growth = last - samples[SAMPLES * 3 / 4 - 1];
-    Ok(vec![BenchmarkResultRow {
-        what: format!("RSS of a manager after {starts} starts of crashing tasks"),
-        median: MeasurementUnit::Mebibytes.format(last),
-        goal: "≤ 2 MiB of growth in the last quarter",
-        reached: Some(growth <= PLATEAU_MIB),
-        against: format!("first sample {first:.1} MiB, last quarter {growth:+.1} MiB"),
-        figures: serde_json::json!({ "starts": starts, "mebibytes": samples }),
-        ..BenchmarkResultRow::default()
-    }])
+    Ok(vec![
+        BenchmarkResultRow {
+            what: format!("RSS of a manager after {starts} starts of crashing tasks"),
+            remark: format!("first sample {first:.1} MiB, last quarter {growth:+.1} MiB"),
+            figures: serde_json::json!({ "starts": starts, "mebibytes": samples }),
+            ..BenchmarkResultRow::default()
+        }
+        .with_value(last, MeasurementUnit::Mebibytes),
+    ])
 }
 
 /// Waits until the replicas have been started `wanted` times in total.

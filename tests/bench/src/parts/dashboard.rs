@@ -80,9 +80,7 @@ async fn measure_fleet(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benchmark
     drop(topology);
     let idle = BenchmarkResultRow {
         what: "CPU of 3 idle managers together, with an open topology page".into(),
-        goal: "the page adds ≤ 1% of a core",
-        reached: Some(with - without <= 1.0),
-        against: format!("{without:.2}% without it"),
+        remark: format!("{without:.2}% without it"),
         figures: json!({ "percent_with": with, "percent_without": without, "seconds": idle_time.as_secs() }),
         ..BenchmarkResultRow::default()
     }
@@ -110,9 +108,7 @@ async fn first_paint(browser: &Browser, task_page: &str, runs: usize) -> anyhow:
     let (page, summary) = slowest.context("no page was loaded")?;
     let row = BenchmarkResultRow {
         what: "request → HTML and stylesheet of the slowest page".into(),
-        goal: "≤ 500 ms",
-        reached: Some(summary.max <= 500.0),
-        against: format!("/{page}, max {}", MeasurementUnit::Millis.format(summary.max)),
+        remark: format!("/{page}, max {}", MeasurementUnit::Millis.format(summary.max)),
         figures: json!({ "milliseconds": pages }),
         ..BenchmarkResultRow::default()
     };
@@ -136,8 +132,6 @@ async fn change_to_page(
     .await?;
     let row = BenchmarkResultRow {
         what: "dashboard: request for a change → the open page has received it".into(),
-        goal: "≤ 1 s",
-        reached: Some(summary.p99 <= 1_000.0),
         figures: json!({ "milliseconds": summary }),
         ..BenchmarkResultRow::default()
     };
@@ -158,9 +152,7 @@ async fn scrape(control: &mut Control, runs: usize) -> anyhow::Result<BenchmarkR
     .await?;
     let row = BenchmarkResultRow {
         what: "one scrape of the leader in the same cluster".into(),
-        goal: "≤ 100 ms",
-        reached: Some(summary.p99 <= 100.0),
-        against: format!("{} KiB", bytes >> 10),
+        remark: format!("{} KiB", bytes >> 10),
         figures: json!({ "milliseconds": summary, "bytes": bytes }),
         ..BenchmarkResultRow::default()
     };
@@ -203,8 +195,6 @@ async fn statistics_cost(bench: &mut BenchmarkRun) -> anyhow::Result<BenchmarkRe
         what: format!(
             "CPU of all processes of a node that samples {count} idle tasks and is scraped every 15 s"
         ),
-        goal: "≤ 1% of a core",
-        reached: Some(percent <= 1.0),
         figures: json!({ "cpu_percent_of_a_core": percent }),
         ..BenchmarkResultRow::default()
     }

@@ -37,8 +37,6 @@ fn placement_rates() -> anyhow::Result<Vec<BenchmarkResultRow>> {
         let row = BenchmarkResultRow {
             what: format!("scheduling 20,000 tasks: {nodes} nodes"),
             n: rates.n.to_string(),
-            goal: "≥ 200,000/s",
-            reached: Some(rates.p50 >= 200_000.0),
             ..BenchmarkResultRow::default()
         };
         Ok(row.with_value(rates.p50, MeasurementUnit::PerSecond))
@@ -49,13 +47,11 @@ fn placement_rates() -> anyhow::Result<Vec<BenchmarkResultRow>> {
 /// Measures single events in the largest cluster.
 fn largest_cluster() -> anyhow::Result<Vec<BenchmarkResultRow>> {
     let label = |what: &str| format!("scheduler at {LARGEST} nodes: {what}");
-    let row = |what: &str, time: Duration, goal: &'static str, max_ms: f64| {
+    let row = |what: &str, time: Duration| {
         let millis = time.as_secs_f64() * 1e3;
         let row = BenchmarkResultRow {
             what: label(what),
             n: "1".into(),
-            goal,
-            reached: Some(millis <= max_ms),
             ..BenchmarkResultRow::default()
         };
         row.with_value(millis, MeasurementUnit::Millis)
@@ -71,25 +67,13 @@ fn largest_cluster() -> anyhow::Result<Vec<BenchmarkResultRow>> {
 
     let one_more = BenchmarkResultRow {
         what: label("one more task"),
-        goal: "p99 ≤ 1 ms",
-        reached: Some(additions.p99 <= 1.0),
         ..BenchmarkResultRow::default()
     };
     Ok(vec![
-        row("a pass with nothing to do", idle, "≤ 0.01 ms", 0.01),
+        row("a pass with nothing to do", idle),
         one_more.with_summary(&additions, MeasurementUnit::Millis),
-        row(
-            "node lost → replacement tasks planned and applied",
-            lost_node,
-            "≤ 20 ms",
-            20.0,
-        ),
-        row("a new leader's first decisions", new_leader, "≤ 500 ms", 500.0),
-        row(
-            "10,000 unschedulable tasks, with reasons",
-            unschedulable,
-            "≤ 300 ms",
-            300.0,
-        ),
+        row("node lost → replacement tasks planned and applied", lost_node),
+        row("a new leader's first decisions", new_leader),
+        row("10,000 unschedulable tasks, with reasons", unschedulable),
     ])
 }

@@ -160,15 +160,12 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     Ok(vec![
         BenchmarkResultRow {
             what: format!(
-                "{} min of writes of 1 KiB and removals at {LOAD_PERCENT} % of {}: {}",
-                took.as_secs() / 60,
-                MeasurementUnit::PerSecond.format(ceiling),
-                MeasurementUnit::PerSecond.format(per_second)
+                "{} min of writes of 1 KiB and removals at {LOAD_PERCENT}% of the maximum rate",
+                length.as_secs() / 60
             ),
-            goal: "no leader change, no failed write",
-            reached: Some(changes == 0 && whole.failed == 0),
-            against: format!(
-                "{changes} leader changes, {} failed, max {}",
+            remark: format!(
+                "{}, {changes} leader changes, {} failed, max {}",
+                MeasurementUnit::PerSecond.format(per_second),
                 whole.failed,
                 MeasurementUnit::Millis.format(summary.max)
             ),

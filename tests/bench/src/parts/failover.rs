@@ -50,25 +50,16 @@ pub(super) async fn measure(
     let summary = SampleStatistics::of_times(&times)
         .context("the benchmark completed no runs, so there is no result")?;
     let all: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
-    let row = match fault {
-        LeaderFault::Kill => BenchmarkResultRow {
-            what: "kill -9 of the leader → next acknowledged write".into(),
-            goal: "p50 ≤ 250 ms, p99 ≤ 600 ms",
-            reached: Some(summary.p50 <= 250.0 && summary.p99 <= 600.0),
-            ..BenchmarkResultRow::default()
-        },
-        LeaderFault::Silence => BenchmarkResultRow {
-            what: "the leader goes silent (SIGSTOP) → next acknowledged write".into(),
-            goal: "p50 ≤ 2 s",
-            reached: Some(summary.p50 <= 2_000.0),
-            ..BenchmarkResultRow::default()
-        },
+    let what = match fault {
+        LeaderFault::Kill => "kill -9 of the leader → next acknowledged write",
+        LeaderFault::Silence => "the leader goes silent (SIGSTOP) → next acknowledged write",
     };
     Ok(vec![
         BenchmarkResultRow {
-            against: format!("max {}", MeasurementUnit::Millis.format(summary.max)),
+            what: what.into(),
+            remark: format!("max {}", MeasurementUnit::Millis.format(summary.max)),
             figures: serde_json::json!({ "milliseconds": summary, "each": all }),
-            ..row
+            ..BenchmarkResultRow::default()
         }
         .with_summary(&summary, MeasurementUnit::Millis),
     ])

@@ -41,8 +41,6 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
             what: format!(
                 "graceful leader shutdown at {RATE} writes/s: longest gap between acknowledged writes"
             ),
-            goal: "p99 ≤ 100 ms",
-            reached: Some(summary.p99 <= 100.0),
             figures: serde_json::json!({ "milliseconds": summary }),
             ..BenchmarkResultRow::default()
         }

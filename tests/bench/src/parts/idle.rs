@@ -47,9 +47,9 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let percents = cpu_percents(&managers, idle_time).await;
     Ok(vec![
         cpu_row(&percents, leader),
-        memory_row("manager", &managers, Some(("≤ 30 MiB", 30.0)))?,
-        memory_row("worker", &workers, Some(("≤ 8 MiB", 8.0)))?,
-        memory_row("launcher", &launchers, None)?,
+        memory_row("manager", &managers)?,
+        memory_row("worker", &workers)?,
+        memory_row("launcher", &launchers)?,
     ])
 }
 
@@ -72,21 +72,15 @@ fn cpu_row(percents: &[f64], leader: usize) -> BenchmarkResultRow {
     BenchmarkResultRow {
         what: "CPU of an idle manager".into(),
         n: percents.len().to_string(),
-        goal: "≤ 0.5%",
-        reached: Some(most <= 0.5),
-        against: format!("leader {:.2}%, follower {follower:.2}%", percents[leader]),
+        remark: format!("leader {:.2}%, follower {follower:.2}%", percents[leader]),
         figures: serde_json::json!({ "percent_of_a_core": percents, "leader": leader }),
         ..BenchmarkResultRow::default()
     }
     .with_value(most, MeasurementUnit::PercentOfCore)
 }
 
-/// Returns the row for one kind of daemon. `goal` has the text of the goal, and its limit in MiB.
-fn memory_row(
-    daemon: &str,
-    pids: &[u32],
-    goal: Option<(&'static str, f64)>,
-) -> anyhow::Result<BenchmarkResultRow> {
+/// Returns the row for one kind of daemon.
+fn memory_row(daemon: &str, pids: &[u32]) -> anyhow::Result<BenchmarkResultRow> {
     let usages = pids.iter().copied().map(memory_usage);
     let usages = usages.collect::<anyhow::Result<Vec<_>>>()?;
     let largest = usages.iter().max_by(|a, b| a.resident.total_cmp(&b.resident));
@@ -95,9 +89,7 @@ fn memory_row(
     Ok(BenchmarkResultRow {
         what: format!("resident memory of an idle {daemon}"),
         n: pids.len().to_string(),
-        goal: goal.map_or("", |(text, _)| text),
-        reached: goal.map(|(_, limit)| largest.resident <= limit),
-        against: format!("{anonymous} anonymous"),
+        remark: format!("{anonymous} anonymous"),
         figures: serde_json::json!({ "mib": usages }),
         ..BenchmarkResultRow::default()
     }

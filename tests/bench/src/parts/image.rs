@@ -74,13 +74,10 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let mebibytes = peak as f64 / f64::from(1 << 20);
     Ok(vec![
         one.with_summary(&ours, MeasurementUnit::Seconds)
-            .with_peer(Peer::Docker, docker.map(|docker| docker.p50))
-            .with_speed_goal(Peer::Docker, 1.5),
+            .with_peer(Peer::Docker, docker.map(|docker| docker.p50)),
         BenchmarkResultRow {
             what: "peak memory of a manager, launcher or worker during an image load".into(),
             n: "1".into(),
-            goal: "≤ 64 MiB",
-            reached: Some(mebibytes <= 64.0),
             ..BenchmarkResultRow::default()
         }
         .with_value(mebibytes, MeasurementUnit::Mebibytes),

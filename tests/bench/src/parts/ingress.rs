@@ -33,10 +33,6 @@ const MANY_HOSTS: usize = 1_000;
 const PROBED_HOST_STEP: usize = 25;
 /// The name that gets the load. It is in the middle of the many, where a linear search would show.
 const HOST: &str = "site-500.localhost";
-/// The goal for the rate, as a multiple of that of Caddy and of Traefik.
-const RATE_GOAL: f64 = 1.5;
-/// The goal for the rate with [`MANY_HOSTS`], as a fraction of the rate with one host name.
-const MANY_HOSTS_GOAL: f64 = 0.9;
 
 /// A way to reach the site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +53,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
         return Ok(vec![BenchmarkResultRow {
             what: "HTTPS requests".to_owned(),
             median: "skipped".to_owned(),
-            against: "needs h2load".to_owned(),
+            remark: "needs h2load".to_owned(),
             ..BenchmarkResultRow::default()
         }]);
     }
@@ -156,30 +152,25 @@ fn to_rows(results: &RoundResults, version: HttpVersion) -> [BenchmarkResultRow;
         };
         row.with_value(summary.p50, figure.0)
     };
-    let against_peers = |what: &str, figure: Figure, goal: f64| {
+    let against_peers = |what: &str, figure: Figure| {
         let mut row = own_row(what, Frontend::Direct, figure);
         for peer in [Peer::Caddy, Peer::Traefik, Peer::HaProxy] {
             let theirs = summarize(Frontend::Peer(peer), figure);
             row.figures[peer.executable()] = serde_json::json!(theirs);
             row = row.with_peer(peer, theirs.map(|theirs| theirs.p50));
         }
-        row.with_speed_goal(Peer::Caddy, goal)
-            .with_speed_goal(Peer::Traefik, goal)
+        row
     };
     let share = |frontend: Frontend| ours(frontend, rate).p50 / ours(Frontend::Direct, rate).p50;
     let against_direct = |what: &str, frontend: Frontend| BenchmarkResultRow {
         p99: Millis.format(ours(frontend, p99).p50),
-        against: format!("{:.2} × the base rate", share(frontend)),
+        remark: format!("{:.2} × the base rate", share(frontend)),
         ..own_row(what, frontend, rate)
     };
     [
-        against_peers("requests", rate, RATE_GOAL),
-        against_peers("p99 latency", p99, 1.0),
-        BenchmarkResultRow {
-            goal: "≥ 0.9 × one host name",
-            reached: Some(share(Frontend::ManyHosts) >= MANY_HOSTS_GOAL),
-            ..against_direct("requests with 1,000 host names", Frontend::ManyHosts)
-        },
+        against_peers("requests", rate),
+        against_peers("p99 latency", p99),
+        against_direct("requests with 1,000 host names", Frontend::ManyHosts),
         against_direct("requests through a worker without a replica", Frontend::Forwarded),
     ]
 }

@@ -40,9 +40,7 @@ pub(super) async fn measure(bench: &BenchmarkRun) -> anyhow::Result<Vec<Benchmar
     let ratio = file.p50 / log.p50;
     let row = BenchmarkResultRow {
         what: "log store alone, 64 × 1 KiB per batch, encrypted".into(),
-        goal: "≥ 0.8 of a preallocated file",
-        reached: Some(ratio >= 0.8),
-        against: format!(
+        remark: format!(
             "{ratio:.2} of {} (p99 {})",
             MeasurementUnit::Millis.format(file.p50),
             MeasurementUnit::Millis.format(file.p99)

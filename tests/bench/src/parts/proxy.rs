@@ -127,7 +127,7 @@ async fn run_round(systems: &mut [(ProxyRoutes, ProxySamples)]) -> anyhow::Resul
 
 fn to_rows(ours: &ProxySamples, haproxy: Option<&ProxySamples>) -> Vec<BenchmarkResultRow> {
     use MeasurementUnit::{GigabitsPerSecond, Millis, PerSecond};
-    let row = |what: &str, unit, goal, select: fn(&ProxySamples) -> &[f64]| {
+    let row = |what: &str, unit, select: fn(&ProxySamples) -> &[f64]| {
         let summarize = |samples: &ProxySamples| SampleStatistics::of(select(samples).iter().copied());
         let (ours, theirs) = (summarize(ours), haproxy.and_then(summarize));
         let row = BenchmarkResultRow {
@@ -138,32 +138,24 @@ fn to_rows(ours: &ProxySamples, haproxy: Option<&ProxySamples>) -> Vec<Benchmark
         let Some(ours) = ours else {
             return BenchmarkResultRow {
                 median: "skipped".to_owned(),
-                against: "needs iperf3 and wrk".to_owned(),
+                remark: "needs iperf3 and wrk".to_owned(),
                 ..row
             };
         };
         row.with_summary(&ours, unit)
             .with_peer(Peer::HaProxy, theirs.map(|theirs| theirs.p50))
-            .with_speed_goal(Peer::HaProxy, goal)
     };
     vec![
-        row("throughput between nodes, mTLS", GigabitsPerSecond, 1.2, |of| {
+        row("throughput between nodes, mTLS", GigabitsPerSecond, |of| {
             &of.gigabits
         }),
-        row("round trip between nodes", Millis, 1.0, |of| {
-            &of.round_trip_millis
-        }),
-        row("new connection between nodes", Millis, 1.0, |of| {
+        row("round trip between nodes", Millis, |of| &of.round_trip_millis),
+        row("new connection between nodes", Millis, |of| {
             &of.new_connection_millis
         }),
-        row("HTTP requests, published port", PerSecond, 1.0, |of| {
-            &of.plain_rates
+        row("HTTP requests, published port", PerSecond, |of| &of.plain_rates),
+        row("HTTP requests, published port with a policy", PerSecond, |of| {
+            &of.policy_rates
         }),
-        row(
-            "HTTP requests, published port with a policy",
-            PerSecond,
-            1.0,
-            |of| &of.policy_rates,
-        ),
     ]
 }

@@ -48,9 +48,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     Ok(vec![
         BenchmarkResultRow {
             what: format!("kill -9 of the leader with {count} workers connected → new session"),
-            goal: "the last ≤ 5 s, none marked down",
-            reached: Some(summary.max <= 5_000.0 && downs == 0),
-            against: format!(
+            remark: format!(
                 "max {}, {downs} marked down",
                 MeasurementUnit::Millis.format(summary.max)
             ),

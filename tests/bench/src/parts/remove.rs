@@ -73,8 +73,6 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     Ok(vec![
         BenchmarkResultRow {
             what: "`node rm` → denied by every manager, and its stream closed".into(),
-            goal: "p99 ≤ 1 s",
-            reached: Some(summary.p99 <= 1_000.0),
             figures: serde_json::json!({ "milliseconds": summary }),
             ..BenchmarkResultRow::default()
         }

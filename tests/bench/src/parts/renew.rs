@@ -57,9 +57,7 @@ async fn renewals(fleet: &[SimulatedWorker]) -> anyhow::Result<BenchmarkResultRo
             fleet.len()
         ),
         n: fleet.len().to_string(),
-        against: format!("{retries} retries"),
-        goal: "≥ 5,000/s",
-        reached: Some(rate >= 5_000.0),
+        remark: format!("{retries} retries"),
         figures: serde_json::json!({ "milliseconds": summary, "per_second": rate, "put_off": retries }),
         ..BenchmarkResultRow::default()
     }
@@ -76,15 +74,7 @@ async fn rotation(
     }
     let start = Instant::now();
     cluster
-        .bulkhead(&[
-            "cluster",
-            "ca",
-            "rotate",
-            "--deadline",
-            "2m",
-            "--progress",
-            "none",
-        ])
+        .bulkhead(&["ca", "rotate", "--deadline", "2m", "--progress", "none"])
         .await?;
     let summary = SampleStatistics::of(vec![start.elapsed().as_secs_f64()])
         .context("the benchmark did not measure the root CA rotation")?;
@@ -93,8 +83,6 @@ async fn rotation(
             "root rotation, 3 managers and {} simulated workers, {dead} of them dead",
             fleet.len()
         ),
-        goal: "≤ 3 s",
-        reached: Some(summary.p50 <= 3.0),
         figures: serde_json::json!({ "seconds": summary }),
         ..BenchmarkResultRow::default()
     }

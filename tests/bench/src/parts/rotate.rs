@@ -26,8 +26,6 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     Ok(vec![
         BenchmarkResultRow {
             what: "root rotation, 3 managers and 5 workers: command → previous root removed".into(),
-            goal: "≤ 1.5 s",
-            reached: Some(summary.p50 <= 1.5),
             figures: serde_json::json!({ "seconds": summary }),
             ..BenchmarkResultRow::default()
         }

@@ -35,13 +35,12 @@ pub(super) async fn measure(bench: &BenchmarkRun) -> anyhow::Result<Vec<Benchmar
     let (start, figures) = cargo(&line).await?;
     let network_ms = start.with_network_p50_ms - start.p50_ms;
     let network = BenchmarkResultRow {
-        what: "additional time for the service network".into(),
-        median: MeasurementUnit::Millis.format(network_ms),
+        what: "start one task on the service network".into(),
+        remark: format!("the network adds {network_ms:.2} ms"),
         n: start.n.to_string(),
-        goal: "≤ 0.5 ms",
-        reached: Some(network_ms <= 0.5),
         ..BenchmarkResultRow::default()
-    };
+    }
+    .with_value(start.with_network_p50_ms, MeasurementUnit::Millis);
     let start = BenchmarkResultRow {
         what: "start one task: request → exec".into(),
         p99: MeasurementUnit::Millis.format(start.p99_ms),
@@ -51,8 +50,7 @@ pub(super) async fn measure(bench: &BenchmarkRun) -> anyhow::Result<Vec<Benchmar
         ..BenchmarkResultRow::default()
     }
     .with_value(start.p50_ms, MeasurementUnit::Millis)
-    .with_peer(Peer::Crun, start.crun_p50_ms)
-    .with_speed_goal(Peer::Crun, 5.0);
+    .with_peer(Peer::Crun, start.crun_p50_ms);
     Ok(vec![start, network])
 }
 

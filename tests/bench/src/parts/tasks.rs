@@ -42,12 +42,11 @@ async fn compare_with_nomad(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     }
     let mut rows = Vec::new();
     // Nomad needs half a minute for a hundred tasks, so it runs in only every second of those rounds.
-    for (noun, tasks, goal, rounds, nomad_interval) in [
-        ("task", 1, 5.0, bench.times(7, 1), 1),
+    for (noun, tasks, rounds, nomad_interval) in [
+        ("task", 1, bench.times(7, 1), 1),
         (
             "tasks",
             if bench.options.quick { 5 } else { TASKS },
-            25.0,
             bench.times(5, 2),
             2,
         ),
@@ -69,8 +68,7 @@ async fn compare_with_nomad(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
             ..BenchmarkResultRow::default()
         };
         let row = row.with_summary(&ours, MeasurementUnit::Millis);
-        let row = row.with_peer(Peer::Nomad, theirs.map(|theirs| theirs.p50));
-        rows.push(row.with_speed_goal(Peer::Nomad, goal));
+        rows.push(row.with_peer(Peer::Nomad, theirs.map(|theirs| theirs.p50)));
     }
     Ok(rows)
 }
@@ -95,16 +93,12 @@ async fn measure_with_three_managers(bench: &mut BenchmarkRun) -> anyhow::Result
         .context("the benchmark completed no runs, so there is no result")?;
     let all = BenchmarkResultRow {
         what: format!("{TASKS} tasks on one node, with 3 managers: submitted → running"),
-        goal: "≤ 1 s",
-        reached: Some(took.p50 <= 1.0),
         figures: serde_json::json!({ "seconds": took }),
         ..BenchmarkResultRow::default()
     };
     let each = BenchmarkResultRow {
         what: "CPU time per task start: launcher, worker, supervisor and task".into(),
-        goal: "≤ 15 ms",
-        reached: Some(cpu.p50 <= 15.0),
-        against: format!("3 managers: {}", MeasurementUnit::Millis.format(managers.p50)),
+        remark: format!("3 managers: {}", MeasurementUnit::Millis.format(managers.p50)),
         figures: serde_json::json!({ "node_milliseconds": cpu, "managers_milliseconds": managers }),
         ..BenchmarkResultRow::default()
     };

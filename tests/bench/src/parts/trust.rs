@@ -84,18 +84,11 @@ pub(super) fn measure() -> anyhow::Result<Vec<BenchmarkResultRow>> {
     )?;
     let bytes: usize = renewed.0.values().map(|file| file.len()).sum();
     Ok(vec![
-        time_row(
-            "verify an image's name from the root, 10,000 names",
-            &first,
-            "≤ 5 ms",
-            5.0,
-        )?,
-        time_row("verify the same name again", &again, "≤ 1 ms", 1.0)?,
-        time_row("sign one more of 10,000 names", &signing, "≤ 200 ms", 200.0)?,
+        time_row("verify an image's name from the root, 10,000 names", &first)?,
+        time_row("verify the same name again", &again)?,
+        time_row("sign one more of 10,000 names", &signing)?,
         BenchmarkResultRow {
             what: "metadata that a timestamp renewal changes for each worker".into(),
-            goal: "< 2 KiB",
-            reached: Some(bytes < 2_048),
             figures: serde_json::json!({ "bytes": bytes }),
             ..BenchmarkResultRow::default()
         }
@@ -103,17 +96,10 @@ pub(super) fn measure() -> anyhow::Result<Vec<BenchmarkResultRow>> {
     ])
 }
 
-fn time_row(
-    what: &str,
-    times: &[Duration],
-    goal: &'static str,
-    goal_ms: f64,
-) -> anyhow::Result<BenchmarkResultRow> {
+fn time_row(what: &str, times: &[Duration]) -> anyhow::Result<BenchmarkResultRow> {
     let summary = SampleStatistics::of_times(times).context("the benchmark collected no samples")?;
     let row = BenchmarkResultRow {
         what: what.into(),
-        goal,
-        reached: Some(summary.p50 <= goal_ms),
         figures: serde_json::json!({ "milliseconds": summary }),
         ..BenchmarkResultRow::default()
     };

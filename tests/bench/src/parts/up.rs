@@ -22,8 +22,6 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     Ok(vec![
         BenchmarkResultRow {
             what: "cluster of 3 managers and 2 workers: first daemon started → all ready".into(),
-            goal: "≤ 5 s",
-            reached: Some(summary.p50 <= 5.0),
             figures: serde_json::json!({ "seconds": summary }),
             ..BenchmarkResultRow::default()
         }

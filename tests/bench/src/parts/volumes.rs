@@ -75,9 +75,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let ratio = sized.p50 / directory.p50;
     let row = BenchmarkResultRow {
         what: "flushed 8 KiB append to a volume with a size".into(),
-        goal: "≤ 1.25 × a directory",
-        reached: Some(ratio <= 1.25),
-        against: format!("{ratio:.2} × {}", MeasurementUnit::Millis.format(directory.p50)),
+        remark: format!("{ratio:.2} × {}", MeasurementUnit::Millis.format(directory.p50)),
         figures: serde_json::json!({ "directory": directory, "sized": sized, "is_zeroed": is_zeroed }),
         ..BenchmarkResultRow::default()
     };

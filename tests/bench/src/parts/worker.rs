@@ -40,16 +40,12 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     Ok(vec![
         BenchmarkResultRow {
             what: "a worker's start, launcher included → session with a manager".into(),
-            goal: "≤ 100 ms",
-            reached: Some(started.p50 <= 100.0),
             figures: serde_json::json!({ "milliseconds": started }),
             ..BenchmarkResultRow::default()
         }
         .with_summary(&started, MeasurementUnit::Millis),
         BenchmarkResultRow {
             what: "worker lost (kill -9 of all its processes) → its tasks run elsewhere".into(),
-            goal: "≤ 4 s",
-            reached: Some(summary.p50 <= 4.0),
             figures: serde_json::json!({ "seconds": summary }),
             ..BenchmarkResultRow::default()
         }

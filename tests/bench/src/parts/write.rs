@@ -25,10 +25,9 @@ pub(super) const CONNECTIONS: usize = 16;
 /// The number of clients and of requests in one round, for each load level.
 const LOADS: [(usize, usize); 4] = [(1, 500), (16, 8_000), (64, 16_000), (1_000, 32_000)];
 const WARM_UP: (usize, usize) = (64, 8_000);
-/// The etcd clusters, and how many times as many writes per second Bulkhead should commit.
-const PEERS: [(Peer, EtcdSecurity, f64); 2] = [
-    (Peer::EtcdMtls, EtcdSecurity::MutualTls, 1.5),
-    (Peer::Etcd, EtcdSecurity::Plaintext, 1.0),
+const PEERS: [(Peer, EtcdSecurity); 2] = [
+    (Peer::EtcdMtls, EtcdSecurity::MutualTls),
+    (Peer::Etcd, EtcdSecurity::Plaintext),
 ];
 
 /// A benchmark client that writes 1 KiB secrets over mTLS. Secrets are the most expensive kind of write per
@@ -137,14 +136,12 @@ impl LoadLevel {
                 "{:.3} ms servers, {:.3} ms client",
                 ours.servers_cpu_ms_per_write, ours.client_cpu_ms_per_write
             ),
-            goal: "no retries",
-            reached: Some(ours.retries == 0),
-            against: format!("{} retries", ours.retries),
+            remark: format!("{} retries", ours.retries),
             others_percent: others.map(|summary| summary.p50),
             figures: serde_json::json!({ "load": self.load, "bulkhead": ours, "peers": peers }),
             ..BenchmarkResultRow::default()
         };
-        let with_peer = |row: BenchmarkResultRow, (peer, ..): &(Peer, _, _)| {
+        let with_peer = |row: BenchmarkResultRow, (peer, _): &(Peer, _)| {
             row.with_peer(*peer, peers.get(peer).map(figure))
         };
         Ok(PEERS.iter().fold(row.with_value(figure(&ours), unit), with_peer))
@@ -152,9 +149,7 @@ impl LoadLevel {
 
     fn throughput_row(&self) -> anyhow::Result<BenchmarkResultRow> {
         let what = format!("durable writes, {} clients", thousands(self.load.clients as f64));
-        let row = self.row(what, MeasurementUnit::PerSecond, |figures| figures.per_second.p50)?;
-        let with_goal = |row: BenchmarkResultRow, &(peer, _, factor)| row.with_speed_goal(peer, factor);
-        Ok(PEERS.iter().fold(row, with_goal))
+        self.row(what, MeasurementUnit::PerSecond, |figures| figures.per_second.p50)
     }
 
     fn latency_row(&self) -> anyhow::Result<BenchmarkResultRow> {
@@ -221,7 +216,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
 async fn start_etcd_clusters(bench: &BenchmarkRun) -> anyhow::Result<Vec<(Peer, EtcdCluster)>> {
     let mut subnet = bench.options.subnet.clone();
     let mut clusters = Vec::new();
-    for (peer, security, _) in PEERS {
+    for (peer, security) in PEERS {
         let Some(binary) = peer.find() else { continue };
         subnet = next_subnet(&subnet)?;
         let etcd = EtcdCluster::start(&binary, &bench.options.directory, &subnet, security).await;
@@ -270,13 +265,12 @@ fn lower_bound_row(
             MeasurementUnit::Millis.format(floor)
         ),
         n: format!("{}, {}", trip.n, flush.n),
-        against: format!(
+        remark: format!(
             "round trip {}, fdatasync {} (p99 {})",
             MeasurementUnit::Millis.format(trip.p50),
             MeasurementUnit::Millis.format(flush.p50),
             MeasurementUnit::Millis.format(flush.p99)
         ),
-        goal: "reported",
         figures: serde_json::json!({
             "multiple": figures.latency_ms.p50 / floor, "round_trip_ms": trip, "fdatasync_ms": flush,
         }),

@@ -6,6 +6,7 @@
 use maud::{Markup, html};
 
 use super::SavedRun;
+use crate::measurement::MeasurementUnit;
 use crate::peer::Peer;
 
 const WIDTH: usize = 960;
@@ -29,10 +30,9 @@ struct ChartBar<'a> {
     /// Both results, with their unit.
     results: [String; 2],
     speed: f64,
-    goal: f64,
 }
 
-/// Returns the chart of all results that have a speed goal and whose peer was measured.
+/// Returns the chart of all results whose peer was measured. A count is not a speed, so it has no bar.
 pub(crate) fn render(run: &SavedRun) -> String {
     let bars = collect_bars(run);
     let axis_y = TOP + bars.len() * ROW_HEIGHT;
@@ -45,7 +45,7 @@ pub(crate) fn render(run: &SavedRun) -> String {
             rect width=(WIDTH) height=(height) fill="white" {}
             text x="16" y="28" font-size="17" font-weight="bold" { (title) }
             text x="16" y="50" fill=(MUTED_COLOR) {
-                "Measured side by side in one run. Bars to the left of 1 × are slower than the peer. A black mark is the goal."
+                "Measured side by side in one run. Bars to the left of 1 × are slower than the peer."
             }
             @for exponent in MIN_EXPONENT..=MAX_EXPONENT {
                 @let speed = 2f64.powi(exponent);
@@ -63,15 +63,16 @@ pub(crate) fn render(run: &SavedRun) -> String {
 }
 
 fn collect_bars(run: &SavedRun) -> Vec<ChartBar<'_>> {
-    let bars = run.measurements().flat_map(|(what, measurement)| {
-        measurement.speed_goals.iter().filter_map(move |(&peer, &goal)| {
-            let theirs = (*measurement.peers.get(&peer)?)?;
+    let speeds = run
+        .measurements()
+        .filter(|(_, result)| result.unit != MeasurementUnit::Count);
+    let bars = speeds.flat_map(|(what, measurement)| {
+        measurement.peers.iter().filter_map(move |(&peer, &theirs)| {
             Some(ChartBar {
                 what,
                 peer,
-                results: [measurement.value, theirs].map(|value| measurement.unit.format(value)),
+                results: [measurement.value, theirs?].map(|value| measurement.unit.format(value)),
                 speed: measurement.speed_relative_to(peer)?,
-                goal,
             })
         })
     });
@@ -81,7 +82,7 @@ fn collect_bars(run: &SavedRun) -> Vec<ChartBar<'_>> {
 }
 
 fn render_bar(bar: &ChartBar<'_>) -> Markup {
-    let (origin, end, goal) = (position(1.0), position(bar.speed), position(bar.goal));
+    let (origin, end) = (position(1.0), position(bar.speed));
     let color = if bar.speed >= 1.0 {
         FASTER_COLOR
     } else {
@@ -92,8 +93,7 @@ fn render_bar(bar: &ChartBar<'_>) -> Markup {
         text x="16" y="12" { (bar.what) }
         text x="16" y="26" font-size="11" fill=(MUTED_COLOR) { "Bulkhead " (ours) ", " (bar.peer) " " (theirs) }
         rect x=(origin.min(end)) y="5" width=((end - origin).abs()) height="18" fill=(color) {}
-        line x1=(goal) x2=(goal) y1="1" y2="27" stroke="black" stroke-width="2" {}
-        text x=(end.max(goal).max(origin) + 8.0) y="19" font-weight="bold" { (format!("{:.2} ×", bar.speed)) }
+        text x=(end.max(origin) + 8.0) y="19" font-weight="bold" { (format!("{:.2} ×", bar.speed)) }
     }
 }
 
@@ -106,13 +106,12 @@ fn position(speed: f64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measurement::{Measurement, MeasurementUnit};
+    use crate::measurement::Measurement;
 
     #[test]
     fn slower_result_extends_to_the_left_and_skipped_peer_has_no_bar() {
         let mut measurement = Measurement::new(20.0, MeasurementUnit::Millis);
         measurement.peers = [(Peer::Crun, Some(10.0)), (Peer::Nomad, None)].into();
-        measurement.speed_goals = [(Peer::Crun, 5.0), (Peer::Nomad, 5.0)].into();
         let chart = render(&SavedRun::with_one_row("start", measurement));
         let bar = format!(
             r#"<rect x="{}" y="5" width="{TICK_DISTANCE}" height="18" fill="{SLOWER_COLOR}">"#,
