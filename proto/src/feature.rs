@@ -135,6 +135,8 @@ pub enum GatedFeature {
     StackRevisions,
     /// The fields `UpdateStatus.is_requested_rollback` and `started_at`.
     UpdateOrigins,
+    /// The fields `UpdateStatus.monitored_until`, `has_failed_late` and `StackRevision.monitored_until`.
+    LateMonitoring,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
     AuditArchive,
     /// The fields `User.expiry_set_at`, `Grant.expired`, `Cluster.clock_recorded_at` and `Cluster.clock_steady_since`, and
@@ -237,6 +239,7 @@ impl GatedFeature {
             Self::StackLocks => (2, "locking a stack without rewriting its limits"),
             Self::SiteCertificates => (2, "configuring the ingress"),
             Self::UpdateOrigins => (2, "storing when and why an update has started"),
+            Self::LateMonitoring => (2, "monitoring an update after it has completed"),
             Self::StackRevisions => (2, "keeping the revisions of a stack"),
             Self::AuditArchive => (2, "archiving audit records"),
             Self::ClockSteps => (2, "recovering from a wrong clock"),

@@ -386,13 +386,13 @@ pub const ROUTE_DRAIN_DELAY: Duration = Duration::from_millis(1_500);
 /// Time for which a deployment waits for its routes. Without a health check, a task counts as running while its application
 /// is still starting.
 pub const ROUTE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time that a service replica must stay up before a rolling update continues.
+/// Default time for which a new replica must stay up, or else its update fails.
 pub const UPDATE_MONITOR: Duration = Duration::from_secs(5);
 /// Maximum time that an evicted task keeps running while it waits for its replacement on another node.
 pub const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Minimum time that the tasks of global services keep running on a drained node, so that load balancers can react.
 pub const GLOBAL_DRAIN_DELAY: Duration = Duration::from_secs(10);
-/// Default number of replicas that an update replaces concurrently.
+/// Default number of replicas that are replaced concurrently, unless the batches of an update grow.
 pub const UPDATE_PARALLELISM: u32 = 1;
 /// Number of terminated tasks that are kept for each replica of a service.
 pub const TASK_HISTORY: usize = 5;

@@ -578,6 +578,22 @@ impl wire::Service {
             .filter(|revision| revision.state() == wire::RevisionState::Unspecified)
     }
 
+    /// Returns the service's part of a deployment that can still fail: it is in progress, or is monitored after its success.
+    pub fn fallible_revision(&self) -> Option<&wire::StackRevision> {
+        let monitored = self
+            .revisions
+            .last()
+            .filter(|revision| revision.monitored_until != 0);
+        monitored.or(self.open_revision())
+    }
+
+    /// Returns whether the latest update has ended, but still fails if one of its tasks does.
+    pub fn is_monitored_after_update(&self) -> bool {
+        self.update
+            .as_ref()
+            .is_some_and(|update| update.monitored_until != 0)
+    }
+
     /// Returns whether a deployment keeps the service's newest spec from starting.
     pub fn is_held(&self) -> bool {
         self.revisions.last().is_some_and(|revision| revision.is_held)
@@ -589,6 +605,16 @@ impl wire::Service {
             .as_ref()
             .map(|update| update.state())
             .unwrap_or_default()
+    }
+}
+
+impl wire::UpdatePolicy {
+    /// Returns the time for which a new replica must stay up.
+    pub fn monitor_period(&self) -> std::time::Duration {
+        match self.monitor_ms {
+            0 => crate::limits::UPDATE_MONITOR,
+            configured => std::time::Duration::from_millis(configured),
+        }
     }
 }
 
