@@ -6,14 +6,15 @@
 
 pub(super) mod probe;
 
-use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{HealthCheck, HttpCheck, ImageConfig, ServiceSpec};
 use std::time::Duration;
 
-/// The delay before the next health check after a starting task's first failed check. The delay doubles after
-/// each failure, up to the health check's start interval.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The shortest delay between two checks of a starting task.
+const MIN_START_DELAY: Duration = Duration::from_millis(25);
+/// A starting task is checked again after its uptime divided by this number. That bounds the share that waiting for a check
+/// adds to its start.
+const START_DELAY_DIVISOR: u32 = 4;
 
 /// Time after a task's start from which its failed checks are reported. Most tasks fail their first checks, and each report
 /// is a write to the Raft log.
@@ -40,7 +41,7 @@ pub struct HealthCheckConfig {
     interval: Duration,
     retries: u32,
     start_period: Duration,
-    start_interval: Duration,
+    start_interval: Option<Duration>,
 }
 
 impl HealthCheckConfig {
@@ -66,25 +67,33 @@ impl HealthCheckConfig {
                 .and_then(|count| u32::try_from(count).ok())
                 .unwrap_or(limits::HEALTH_RETRIES),
             start_period: time(|check| check.start_period_ms, Duration::ZERO),
-            start_interval: time(|check| check.start_interval_ms, limits::HEALTH_START_INTERVAL)
-                .max(min_interval),
+            start_interval: configured(|check| check.start_interval_ms)
+                .map(|ms| Duration::from_millis(ms).max(min_interval)),
         })
     }
 
-    /// Returns the delay before the next check. A starting task is checked with exponential backoff, because
-    /// most start quickly.
+    /// Returns the delay before the next check. A starting task gets its last check when its time to start ends.
     pub fn next_delay(&self, health: &TaskHealthState) -> Duration {
         match (health.passed, health.failures) {
             (true, _) => self.interval,
             (false, 0) => Duration::ZERO,
-            (false, failures) => {
-                let backoff = BackoffPolicy {
-                    initial: INITIAL_RETRY_DELAY,
-                    max: self.start_interval,
-                };
-                backoff.delay(failures - 1)
+            (false, _) => {
+                let uptime = health.uptime_at_failure;
+                let longest = self.interval.min(limits::HEALTH_START_INTERVAL);
+                let delay = self
+                    .start_interval
+                    .unwrap_or(longest.min(uptime / START_DELAY_DIVISOR));
+                delay
+                    .min(self.start_timeout().saturating_sub(uptime))
+                    .max(MIN_START_DELAY)
             }
         }
+    }
+
+    /// Returns the time that a task has to pass its first check.
+    fn start_timeout(&self) -> Duration {
+        self.start_period
+            .saturating_add(self.interval.saturating_mul(self.retries))
     }
 }
 
@@ -122,6 +131,8 @@ pub struct TaskHealthState {
     /// The number of consecutive failures.
     failures: u32,
     last_failure: HealthCheckFailure,
+    /// The time for which the task had run when `last_failure` occurred.
+    uptime_at_failure: Duration,
 }
 
 impl TaskHealthState {
@@ -138,13 +149,14 @@ impl TaskHealthState {
         self.passed
     }
 
-    /// Records the outcome of a health check.
-    pub fn record(&mut self, outcome: Result<(), HealthCheckFailure>) {
+    /// Records the outcome of a health check that ended when the task had run for `uptime`.
+    pub fn record(&mut self, outcome: Result<(), HealthCheckFailure>, uptime: Duration) {
         match outcome {
             Ok(()) => *self = TaskHealthState::passed_before(),
             Err(failure) => {
                 self.failures = self.failures.saturating_add(1);
                 self.last_failure = failure;
+                self.uptime_at_failure = uptime;
             }
         }
     }
@@ -168,15 +180,12 @@ impl TaskHealthState {
     }
 
     /// Returns the reason why the task is unhealthy, if it is. That is the case after `retries` consecutive
-    /// failures, or if no check has passed within the start period plus `retries` intervals.
-    pub fn unhealthy_reason(&self, check: &HealthCheckConfig, up_for: Duration) -> Option<String> {
-        let start_timeout = check
-            .start_period
-            .saturating_add(check.interval.saturating_mul(check.retries));
+    /// failures. Until a check has passed, only a failure after the start period plus `retries` intervals counts.
+    pub fn unhealthy_reason(&self, check: &HealthCheckConfig) -> Option<String> {
         let is_unhealthy = if self.passed {
             self.failures >= check.retries
         } else {
-            self.failures > 0 && up_for >= start_timeout
+            self.uptime_at_failure >= check.start_timeout()
         };
         let times = match self.failures {
             1 => "once".to_owned(),
@@ -248,17 +257,20 @@ mod tests {
     fn output_of_a_failed_health_check_goes_to_the_task_log_and_not_to_the_task_status() {
         let check = resolve(health_check(|health| health.tcp_port = 80), None).expect("a probe");
         let mut health = TaskHealthState::default();
-        health.record(Err(HealthCheckFailure {
-            summary: "exit code 1".into(),
-            output: "hunter2".into(),
-        }));
-        let reason = health.unhealthy_reason(&check, Duration::MAX).expect("unhealthy");
+        health.record(
+            Err(HealthCheckFailure {
+                summary: "exit code 1".into(),
+                output: "hunter2".into(),
+            }),
+            Duration::MAX,
+        );
+        let reason = health.unhealthy_reason(&check).expect("unhealthy");
         assert!(
             reason.contains("exit code 1") && !reason.contains("hunter2"),
             "{reason}"
         );
         assert!(health.log_text().expect("output").contains("hunter2"));
-        health.record(Ok(()));
+        health.record(Ok(()), Duration::MAX);
         assert_eq!(health.log_text(), None);
     }
 
@@ -275,29 +287,63 @@ mod tests {
         let check = check.expect("a probe");
         let (soon, late) = (Duration::from_secs(89), Duration::from_secs(90));
         let mut health = TaskHealthState::default();
-        assert_eq!(
-            health.unhealthy_reason(&check, late),
-            None,
-            "no check has run yet"
-        );
+        assert_eq!(health.unhealthy_reason(&check), None, "no check has run yet");
         for _ in 0..50 {
-            health.record(Err("refused".to_owned().into()));
+            health.record(Err("refused".to_owned().into()), soon);
         }
         assert_eq!(
-            health.unhealthy_reason(&check, soon),
+            health.unhealthy_reason(&check),
             None,
             "the task may still be starting"
         );
-        assert!(health.unhealthy_reason(&check, late).is_some());
         assert_eq!(check.next_delay(&health), limits::HEALTH_START_INTERVAL);
-        health.record(Ok(()));
+        health.record(Err("refused".to_owned().into()), late);
+        assert!(health.unhealthy_reason(&check).is_some());
+        health.record(Ok(()), Duration::MAX);
         assert_eq!(check.next_delay(&health), Duration::from_secs(10));
         for failures in 1..=3 {
-            assert_eq!(health.unhealthy_reason(&check, late), None, "{failures}");
-            health.record(Err("refused".to_owned().into()));
+            assert_eq!(health.unhealthy_reason(&check), None, "{failures}");
+            health.record(Err("refused".to_owned().into()), late);
         }
         let reason = "its health check failed 3 times in a row: refused";
-        assert_eq!(health.unhealthy_reason(&check, soon).as_deref(), Some(reason));
+        assert_eq!(health.unhealthy_reason(&check).as_deref(), Some(reason));
+    }
+
+    /// Returns the uptimes, in milliseconds, at which a task that never passes is checked.
+    fn startup_checks(interval_ms: u64, start_interval_ms: u64) -> Vec<u64> {
+        let spec = health_check(|health| {
+            health.tcp_port = 80;
+            (health.interval_ms, health.start_interval_ms) = (interval_ms, start_interval_ms);
+        });
+        let check = resolve(spec, None).expect("a probe");
+        let (mut health, mut uptime, mut checks) = (TaskHealthState::default(), Duration::ZERO, Vec::new());
+        while health.unhealthy_reason(&check).is_none() {
+            uptime += check.next_delay(&health);
+            health.record(Err("refused".to_owned().into()), uptime);
+            checks.push(u64::try_from(uptime.as_millis()).expect("a short time"));
+        }
+        checks
+    }
+
+    #[test]
+    fn starting_task_is_checked_soon_after_it_is_ready_and_until_its_time_ends() {
+        for interval_ms in (100..10_000).step_by(70) {
+            let checks = startup_checks(interval_ms, 0);
+            for pair in checks.windows(2) {
+                let longest = (pair[0] / 4 + 1).clamp(25, interval_ms.min(1_000));
+                assert!((25..=longest).contains(&(pair[1] - pair[0])), "{checks:?}");
+            }
+            let last = checks.last().expect("a check");
+            assert!(
+                (3 * interval_ms..=3 * interval_ms + 25).contains(last),
+                "{checks:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn explicit_start_interval_is_obeyed() {
+        assert_eq!(startup_checks(2_000, 2_500), [0, 2_500, 5_000, 6_000]);
     }
 
     #[test]
@@ -308,8 +354,8 @@ mod tests {
         });
         let check = resolve(None, image).expect("the image's");
         assert_eq!(
-            [check.interval, check.start_interval],
-            [Duration::from_millis(100); 2]
+            [Some(check.interval), check.start_interval],
+            [Some(Duration::from_millis(100)); 2]
         );
     }
 }

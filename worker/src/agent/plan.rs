@@ -125,6 +125,12 @@ impl AgentState {
         }
     }
 
+    /// Returns the launcher's status of a task.
+    pub(super) fn launched_status(&self, task: TaskId) -> Option<&TaskStatus> {
+        let id = bulkhead_launcher_client::launcher_task_id(task);
+        self.launched.iter().find(|status| status.task == id)
+    }
+
     /// Returns the last observed state of a task.
     pub(super) fn state_of(&self, task: TaskId) -> State {
         self.observed.get(&task).map_or(State::Assigned, Observed::state)
@@ -269,6 +275,14 @@ pub(super) fn find_assignment<'a>(
     assignment.filter(|assignment| assignment.fence == status.epoch)
 }
 
+/// Returns the time for which a task has run. A pause does not count toward its time limit for becoming healthy.
+pub(super) fn uptime_at(status: &TaskStatus, now_ms: i64) -> Duration {
+    let age_ms = u64::try_from(now_ms)
+        .unwrap_or(0)
+        .saturating_sub(status.started_at_ms);
+    Duration::from_millis(age_ms.saturating_sub(status.paused_ms))
+}
+
 /// Plans to restart a terminated task on this node, which the worker does only while no manager is reachable.
 fn plan_restart(
     agent_state: &AgentState,
@@ -309,13 +323,8 @@ fn plan_launched_task(
     let task = assignment.task;
     let check = agent_state.check_of(task);
     let health = agent_state.health_of(task);
-    let now_ms = u64::try_from(agent_state.now_ms).unwrap_or(0);
-    // The time for which the task was paused does not count toward its time limit for becoming healthy.
-    let uptime_ms = now_ms.saturating_sub(status.started_at_ms);
-    let uptime = Duration::from_millis(uptime_ms.saturating_sub(status.paused_ms));
-    let given_up = check
-        .as_ref()
-        .and_then(|check| health.unhealthy_reason(check, uptime));
+    let uptime = uptime_at(status, agent_state.now_ms);
+    let given_up = check.as_ref().and_then(|check| health.unhealthy_reason(check));
     match &status.state {
         TaskState::Starting => {}
         // Wait for the result of the start action, which includes the sandbox profile.

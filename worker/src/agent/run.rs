@@ -18,7 +18,7 @@ use super::admission::{ManagerSwitchBackoff, denied_tasks, prefetchable_images};
 use super::assignment::{diff_id, volume};
 use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
-use super::plan::{AgentAction, AgentState, plan};
+use super::plan::{AgentAction, AgentState, plan, uptime_at};
 use super::reporter::TaskStatusReporter;
 use super::sites::LocalSites;
 use super::start::MeshSupport;
@@ -612,8 +612,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         let assignment = self.world.assignments.task(task)?.clone();
         let image = self.world.assignments.main_image(&assignment)?.clone();
         let wait = check.next_delay(&self.world.health_of(task));
-        let id = bulkhead_launcher_client::launcher_task_id(task);
-        let status = self.world.launched.iter().find(|status| status.task == id);
+        let status = self.world.launched_status(task);
         let paused_ms = status.map_or(0, |status| status.paused_ms);
         let is_altered = self.altered.contains(&task);
         let checked = async move {
@@ -718,7 +717,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             (Ok(AgentActionOutcome::Checked(outcome)), AgentAction::Check(task)) => {
                 tracing::debug!(task.id = %task, passed = outcome.is_ok(), "ran a health check");
                 let mut health = self.world.health_of(*task);
-                health.record(outcome);
+                let status = self.world.launched_status(*task);
+                let uptime = status.map(|status| uptime_at(status, (self.now_ms)()));
+                health.record(outcome, uptime.unwrap_or_default());
                 self.world.health.insert(*task, health);
             }
             (Ok(AgentActionOutcome::Derived(content)), AgentAction::Derive(digest)) => {

@@ -318,7 +318,7 @@ struct HealthFlags {
     /// Extra time that a task has to start [default: the image's, else none]
     #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     health_start_period: Option<u64>,
-    /// Maximum time between two checks while a task is starting [default: the image's, else 1s]
+    /// Time between two checks while a task is starting [default: the image's, else 25ms to 1s]
     #[arg(long, value_name = "DURATION", value_parser = clap_parser(millis))]
     health_start_interval: Option<u64>,
 }

@@ -436,14 +436,14 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
     );
 
     let mut health = TaskHealthState::default();
-    health.record(Ok(()));
+    health.record(Ok(()), Duration::ZERO);
     agent_state.health.insert(id(1), health.clone());
     assert_eq!(
         agent_state.plan().events,
         [(id(1), TaskLifecycleEvent::Running { pid: 4 })]
     );
     for _ in 0..3 {
-        health.record(Err("refused".to_owned().into()));
+        health.record(Err("refused".to_owned().into()), Duration::ZERO);
     }
     agent_state.health.insert(id(1), health);
     assert_eq!(agent_state.plan().actions, [AgentAction::Stop(launch(1))]);
@@ -486,8 +486,9 @@ fn reason_for_a_failing_health_check_is_reported_once_while_the_task_is_alive() 
         (6_000, Ok(()), Some((State::Running, ""))),
     ] {
         agent_state.now_ms = now_ms;
+        let uptime = uptime_at(&agent_state.launched[0], now_ms);
         let health = agent_state.health.entry(id(1)).or_default();
-        health.record(outcome.map_err(|summary| summary.to_owned().into()));
+        health.record(outcome.map_err(|summary| summary.to_owned().into()), uptime);
         let mut reported = None;
         for (task, event) in agent_state.plan().events {
             if let Some(status) =
