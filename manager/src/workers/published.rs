@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_proto::limits;
 use bulkhead_proto::spec::PublishedSpec;
 use bulkhead_proto::wire::{
     ManagerPort, Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, Task,
@@ -21,12 +22,21 @@ use tokio::time::Instant;
 use super::endpoints::{mesh_address, node_ip, serving_tasks, task_changed, task_endpoint};
 use crate::ownership::ports::manager_ports;
 
-/// Minimum time between two rebuilds of the list of published ports. Each worker session checks for a new list on every
-/// heartbeat.
-const MIN_REBUILD_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum time between two rebuilds of the list of published ports.
+const MIN_REBUILD_INTERVAL: Duration = Duration::from_millis(10);
+/// Time that each worker session, service and endpoint adds between two rebuilds.
+const REBUILD_INTERVAL_PER_OBJECT: Duration = Duration::from_micros(200);
+/// Maximum time between two rebuilds, unless [`MAX_BYTES_PER_SECOND`] requires more.
+const MAX_REBUILD_INTERVAL: Duration = Duration::from_millis(200);
+const _: () = assert!(
+    MAX_REBUILD_INTERVAL.as_millis() < limits::TRAFFIC_DRAIN_DELAY.as_millis(),
+    "workers must learn that a task is stopping before it gets its signal"
+);
 /// Maximum total rate at which the list of published ports is sent to workers. A long list for many workers is rebuilt
 /// less often.
 const MAX_BYTES_PER_SECOND: usize = 64 << 20;
+/// The approximate size of an endpoint in the list, whether of a port or of a site.
+const ENDPOINT_BYTES: usize = 40;
 /// Maximum number of endpoints in the list of published ports.
 const MAX_ENDPOINTS: usize = 8_192;
 
@@ -34,7 +44,7 @@ const MAX_ENDPOINTS: usize = 8_192;
 #[derive(Debug, Default)]
 pub(crate) struct PublishedPortsCache {
     list: Arc<Published>,
-    built_at: Option<Instant>,
+    next_build_at: Option<Instant>,
     outdated: bool,
 }
 
@@ -47,17 +57,34 @@ impl PublishedPortsCache {
     /// Returns the list of published ports. An outdated list is rebuilt first, if the rate limit for this many workers
     /// allows a rebuild.
     pub(crate) fn list(&mut self, state: &State, workers: usize) -> Arc<Published> {
-        let seconds = self.list.encoded_len().saturating_mul(workers) / MAX_BYTES_PER_SECOND;
-        let pause = MIN_REBUILD_INTERVAL.max(Duration::from_secs(u64::try_from(seconds).unwrap_or(u64::MAX)));
-        if self.outdated && self.built_at.is_none_or(|at| at.elapsed() >= pause) {
+        if self.rebuild_at().is_some_and(|at| at <= Instant::now()) {
             let list = build_list(state);
             if *self.list != list {
                 self.list = Arc::new(list);
             }
-            (self.outdated, self.built_at) = (false, Some(Instant::now()));
+            let interval = rebuild_interval(&self.list, state.services().count(), workers);
+            (self.outdated, self.next_build_at) = (false, Some(Instant::now() + interval));
         }
         self.list.clone()
     }
+
+    /// Returns the time from which the list may be rebuilt, or `None` if it is up to date.
+    pub(super) fn rebuild_at(&self) -> Option<Instant> {
+        self.outdated
+            .then(|| self.next_build_at.unwrap_or_else(Instant::now))
+    }
+}
+
+/// Returns the time that must pass after building `list`. It follows the cost of building and sending it.
+fn rebuild_interval(list: &Published, services: usize, workers: usize) -> Duration {
+    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    let bytes = list.encoded_len();
+    let building = REBUILD_INTERVAL_PER_OBJECT * count(workers + services + bytes / ENDPOINT_BYTES);
+    let sending =
+        Duration::from_millis(1) * count(bytes.saturating_mul(workers) / (MAX_BYTES_PER_SECOND / 1_000));
+    building
+        .clamp(MIN_REBUILD_INTERVAL, MAX_REBUILD_INTERVAL)
+        .max(sending)
 }
 
 /// Returns the ports that a service publishes on every worker.
@@ -238,6 +265,22 @@ mod tests {
         );
         tokio::time::advance(MIN_REBUILD_INTERVAL).await;
         assert_eq!(follow(&mut state, vec![]), one);
+    }
+
+    #[test]
+    fn rebuild_interval_grows_with_the_cluster_and_limits_the_bandwidth() {
+        for (bytes, workers, expected_ms) in [
+            (200, 3, 10),
+            (0, 499, 100),
+            (4_000, 1_000, 200),
+            (1 << 20, 128, 2_000),
+        ] {
+            let list = Published {
+                nodes: vec!["x".repeat(bytes)],
+                ..Published::default()
+            };
+            assert_eq!(rebuild_interval(&list, 1, workers).as_millis(), expected_ms);
+        }
     }
 
     #[test]

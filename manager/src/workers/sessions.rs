@@ -19,7 +19,7 @@ use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{ChangedObject, State};
 use futures::stream::BoxStream;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -79,6 +79,7 @@ struct SessionTableState {
     peers: OnceLock<PeerManagers>,
     managers: Mutex<Option<Arc<Managers>>>,
     published_cache: Mutex<PublishedPortsCache>,
+    published_outdated: Notify,
     /// `None` until the first state has been read.
     site_keys: Mutex<Option<Arc<SiteKeyTable>>>,
     identities: Arc<ValidIdentityFeed>,
@@ -137,6 +138,8 @@ impl Default for RelayedExecShares {
 pub(crate) struct SharedSessionState {
     /// A notification that is signaled when the worker's assignments may have changed.
     pub(crate) wake: Notify,
+    /// A notification that is signaled when the list of published ports has changed.
+    pub(crate) published_changed: Notify,
     /// A token that is canceled when the worker opens another session.
     pub(crate) replaced: CancellationToken,
     /// The log and exec requests for the worker. They are boxed, so that an empty queue takes little memory.
@@ -213,6 +216,7 @@ impl WorkerSessionTable {
         let (sender, requests) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         let link = Arc::new(SharedSessionState {
             wake: Notify::new(),
+            published_changed: Notify::new(),
             replaced: CancellationToken::new(),
             requests: sender,
             last_received: Mutex::new(Instant::now()),
@@ -454,9 +458,30 @@ impl WorkerSessionTable {
     }
 
     /// Returns the published ports list for workers.
-    pub(crate) fn published(&self, state: &State) -> Arc<Published> {
+    pub(crate) fn published(&self, replica: &RaftReplica) -> Arc<Published> {
         let workers = self.open().len();
-        lock(&self.0.published_cache).list(state, workers)
+        // The state is read under the lock, so that it has every change that the cache has observed.
+        let mut cache = lock(&self.0.published_cache);
+        cache.list(&replica.state(), workers)
+    }
+
+    /// Wakes all sessions after each change of the published ports list, as soon as its rate limit allows.
+    async fn announce_published(&self, replica: &RaftReplica) {
+        let mut announced = Arc::<Published>::default();
+        loop {
+            self.0.published_outdated.notified().await;
+            let rebuild_at = lock(&self.0.published_cache).rebuild_at();
+            if let Some(at) = rebuild_at {
+                sleep_until(at).await;
+            }
+            let list = self.published(replica);
+            if !Arc::ptr_eq(&list, &announced) {
+                self.open()
+                    .values()
+                    .for_each(|link| link.published_changed.notify_one());
+                announced = list;
+            }
+        }
     }
 
     /// Returns which nodes get which site keys.
@@ -499,7 +524,11 @@ impl WorkerSessionTable {
     /// Watches committed state changes, wakes the worker sessions that each change affects, and updates the
     /// data that all workers receive.
     pub async fn run(self, replica: RaftReplica, stop: CancellationToken) {
-        watch_state(&replica, &stop, |state, seen| self.follow(state, seen)).await;
+        tokio::select! {
+            biased;
+            () = watch_state(&replica, &stop, |state, seen| self.follow(state, seen)) => {}
+            () = self.announce_published(&replica) => {}
+        }
     }
 
     fn follow(&self, state: &State, seen: &State) {
@@ -527,6 +556,9 @@ impl WorkerSessionTable {
             affected.extend(super::host_ports::affected_services(state, &difference));
             affected.extend(super::declared_ports::affected_services(state, &difference));
             published_cache.observe(state, &difference);
+        }
+        if published_cache.rebuild_at().is_some() {
+            self.0.published_outdated.notify_one();
         }
         let affects_all = |difference: &ChangedObject<'_>| {
             let is_revoked = difference
