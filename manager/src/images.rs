@@ -2,8 +2,8 @@
 //! complete.
 //!
 //! A blob is acknowledged to its sender once it is stored on this manager. An image is committed only when a
-//! majority of the managers hold all of its blobs. The other managers fetch them from a peer on first use, or
-//! when a node group replaces a manager.
+//! majority of the managers hold all of its blobs. The copies to the others continue in the background. A manager that
+//! has missed a blob fetches it from a peer on first use, or when a node group replaces a manager.
 
 mod access;
 pub(crate) mod backup;
@@ -25,9 +25,10 @@ use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{Image, ImageLayer, ReplicateBlobRequest, ReplicateBlobResponse};
 use bulkhead_proto::{Code, Digest, MemberId};
-use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code as Grpc, Status};
@@ -41,6 +42,8 @@ use crate::status_error::{error_status, internal};
 
 /// Timeout for transferring one blob between managers. One GiB at 20 MiB/s takes 51 s.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum number of images that a majority holds and that are still being copied to the other managers.
+const MAX_BACKGROUND_COPIES: usize = 16;
 
 /// The reason why an image is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -68,6 +71,7 @@ pub struct ImageRegistry {
     /// One lock per blob digest. If many workers request the same layer at once, this manager fetches it only
     /// once.
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
+    background_copies: Arc<Mutex<JoinSet<()>>>,
     uploads: Arc<access::RecentUploads>,
     charges: Arc<access::UploadCharges>,
     receive_shares: SharedBudget,
@@ -90,6 +94,7 @@ impl ImageRegistry {
             store: BlobStore::open(directory).map_err(disk_error("be opened"))?,
             peers,
             pulls: Arc::default(),
+            background_copies: Arc::default(),
             uploads: Arc::default(),
             charges: Arc::default(),
             receive_shares: SharedBudget::new(access::MAX_RECEIVES_OF_USERS),
@@ -243,9 +248,11 @@ impl ImageRegistry {
         let mut holding = 1;
         let mut copies: FuturesUnordered<_> = others
             .into_iter()
-            .map(|(member, channel)| async move { (member, copy(blobs, channel).await) })
+            .map(|(member, channel)| {
+                let blobs = blobs.to_vec();
+                async move { (member, copy(&blobs, channel).await) }.boxed()
+            })
             .collect();
-        // Cancel the remaining copies once a majority is reached. Those managers fetch blobs on demand.
         while holding < needed {
             match copies.next().await {
                 Some((_, Ok(()))) => holding += 1,
@@ -260,6 +267,12 @@ impl ImageRegistry {
                     return Err(error_status(Code::NoQuorum, Grpc::Unavailable, why, hint));
                 }
             }
+        }
+        // A canceled copy would start again with each later image that has the same layer.
+        let mut background = lock(&self.background_copies);
+        while background.try_join_next().is_some() {}
+        if background.len() < MAX_BACKGROUND_COPIES {
+            background.spawn(async move { while copies.next().await.is_some() {} });
         }
         Ok(())
     }

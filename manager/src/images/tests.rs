@@ -387,6 +387,38 @@ async fn image_is_pushed_to_a_majority_of_managers_and_the_other_managers_fetch_
 }
 
 #[tokio::test]
+async fn slow_manager_gets_its_copy_after_the_majority() {
+    let (one, two, slow) = (manager(), manager(), manager());
+    let digest = stored(&one.registry, b"layer").await;
+    for (member, peer) in [(2, &two), (3, &slow)] {
+        join(&one, member, serve(peer).await);
+        join(peer, 1, serve(&one).await);
+    }
+    let delay = slow.registry.pull_lock(digest).lock_owned().await;
+    one.registry.replicate(&[digest]).await.expect("two of three");
+    drop(delay);
+    let copies = std::mem::take(&mut *lock(&one.registry.background_copies));
+    copies.join_all().await;
+    assert_eq!(files(&slow), [digest.hex()]);
+}
+
+#[tokio::test]
+async fn header_without_data_finds_only_a_blob_that_the_user_may_use() {
+    let manager = manager();
+    let digest = stored(&manager.registry, b"layer").await;
+    let found = manager.registry.push(push(digest, 5, &[])).await;
+    assert!(found.expect("stored").existed);
+    let stranger = manager.registry.restricted_to("user/a", std::iter::empty());
+    for digest in [digest, Digest::of(b"other")] {
+        let error = stranger
+            .push(push(digest, 5, &[]))
+            .await
+            .expect_err("hidden or absent");
+        assert_eq!(error.code(), Grpc::NotFound);
+    }
+}
+
+#[tokio::test]
 async fn image_replication_fails_without_majority_of_managers() {
     let one = manager();
     let digest = stored(&one.registry, b"x").await;
@@ -593,7 +625,8 @@ async fn stalled_uploads_of_one_deployer_do_not_block_another() {
     let manager = manager();
     let [attacker, victim] =
         ["user/a", "user/b"].map(|actor| manager.registry.restricted_to(actor, std::iter::empty()));
-    let stalled = (0..64).map(|_| attacker.push(push(Digest::of(b"slow"), 4, &[]).chain(stream::pending())));
+    let stalled =
+        (0..64).map(|_| attacker.push(push(Digest::of(b"slow"), 4, &[b"s"]).chain(stream::pending())));
     let mut stalled: FuturesUnordered<_> = stalled.collect();
     tokio::select! {
         biased;

@@ -50,7 +50,8 @@ async fn next(
 pub(crate) type BlobStream = BoxStream<'static, Result<BlobChunk, Status>>;
 
 impl ImageRegistry {
-    /// Handles `Control.PushBlob`: stores the streamed blob unless it already exists.
+    /// Handles `Control.PushBlob`: stores the streamed blob unless it already exists. A header without data only asks
+    /// whether it does.
     pub(crate) async fn push(
         &self,
         mut parts: impl Stream<Item = Result<PushBlobRequest, Status>> + Send + Unpin,
@@ -70,12 +71,17 @@ impl ImageRegistry {
             Some(_) => return Err(BlobError::Corrupt(digest).into()),
             None => {}
         }
+        let mut received = next(&mut parts).await?;
+        if received.is_none() && size > 0 {
+            return Err(BlobError::NotFound(digest).into());
+        }
         let (incoming, _permit) = self.receive_from_user(digest, size).await?;
-        while let Some(part) = next(&mut parts).await? {
+        while let Some(part) = received {
             match part {
                 Part::Data(data) => incoming.write(data).await?,
                 Part::Header(_) => return Err(out_of_order()),
             }
+            received = next(&mut parts).await?;
         }
         incoming.finish().await?;
         self.record_upload(digest);

@@ -114,19 +114,14 @@ pub(crate) async fn has_blobs(connection: &mut ApiConnection, image: &Image) -> 
         (&image.config_digest, image.config_size),
     ];
     let layers = image.layers.iter().map(|layer| (&layer.digest, layer.size));
-    let header = |(digest, size): (&Vec<u8>, u64)| PushBlobRequest {
-        message: Some(Message::Header(BlobHeader {
-            digest: digest.clone(),
-            size,
-        })),
+    let header = |(digest, size): (&Vec<u8>, u64)| BlobHeader {
+        digest: digest.clone(),
+        size,
     };
-    let headers: Vec<PushBlobRequest> = documents.into_iter().chain(layers).map(header).collect();
+    let headers: Vec<BlobHeader> = documents.into_iter().chain(layers).map(header).collect();
     for header in headers {
-        // An upload without data succeeds only if the blob exists. The upload that follows a failure reports its cause.
-        let probe = async |mut control: Control| {
-            let pushed = control.push_blob(tokio_stream::iter([header.clone()])).await;
-            Ok::<_, Status>(Response::new(pushed.is_ok()))
-        };
+        let probe =
+            async |control: Control| Ok::<_, Status>(Response::new(has_blob(control, header.clone()).await));
         let found = connection.call(
             RequestSideEffect::Read,
             RequestTimeouts::BLOBS,
@@ -138,6 +133,15 @@ pub(crate) async fn has_blobs(connection: &mut ApiConnection, image: &Image) -> 
         }
     }
     true
+}
+
+/// Returns whether the manager has a blob. Only then does an upload without data succeed. If it fails for another reason,
+/// the upload that follows reports that.
+async fn has_blob(mut control: Control, header: BlobHeader) -> bool {
+    let request = PushBlobRequest {
+        message: Some(Message::Header(header)),
+    };
+    control.push_blob(tokio_stream::iter([request])).await.is_ok()
 }
 
 /// Uploads the blobs of an image, and then creates it.
@@ -231,25 +235,25 @@ async fn push_blob(
 ) -> Result<(), Status> {
     let short: String = blob.digest.hex().chars().take(12).collect();
     let size = text::bytes(blob.size);
-    progress.borrow_mut().progress(&short, &format!("sending {size}"));
-    let header = Message::Header(BlobHeader {
+    let header = BlobHeader {
         digest: blob.digest.as_bytes().to_vec(),
         size: blob.size,
-    });
+    };
+    // The manager also ends the upload of a blob that it has, but megabytes are on their way by then.
+    if has_blob(control.clone(), header.clone()).await {
+        progress
+            .borrow_mut()
+            .progress(&short, &format!("{size}, already exists"));
+        return Ok(());
+    }
+    progress.borrow_mut().progress(&short, &format!("sending {size}"));
     let content = layout.blob(blob).map_err(layout_error);
     let content = content.map_err(|error| Status::failed_precondition(error.one_line()))?;
-    let messages = std::iter::once(header).chain(chunks(content).map(Message::Data));
+    let messages = std::iter::once(Message::Header(header)).chain(chunks(content).map(Message::Data));
     let messages = messages.map(|message| PushBlobRequest {
         message: Some(message),
     });
-    let response = control.push_blob(tokio_stream::iter(messages)).await?;
-    let outcome = if response.get_ref().existed {
-        ", already exists"
-    } else {
-        ""
-    };
-    progress
-        .borrow_mut()
-        .progress(&short, &format!("{size}{outcome}"));
+    control.push_blob(tokio_stream::iter(messages)).await?;
+    progress.borrow_mut().progress(&short, &size);
     Ok(())
 }
