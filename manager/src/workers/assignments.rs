@@ -14,6 +14,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{Digest, ImageId, NodeId, TaskId, VolumeId};
 use bulkhead_raft::state::{ObjectKey, State};
+use imbl::OrdMap;
 use prost::Message as _;
 
 use super::node_tasks::NodeTasks;
@@ -32,7 +33,7 @@ const ID_BYTES: usize = 20;
 /// The tasks and related objects that a manager has already sent to a worker in the current session.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SentAssignments {
-    tasks: BTreeMap<TaskId, SentTask>,
+    tasks: OrdMap<TaskId, SentTask>,
     secrets: BTreeSet<ObjectKey>,
     /// The manifest digest of each image that was sent. A digest changes if the node is replaced by a machine
     /// with another architecture.
@@ -237,6 +238,11 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
         splits_upstreams: GatedFeature::SplitRoutes.is_enabled(queries::feature_version(state)),
         ..AssignmentUpdate::default()
     };
+    update.sent.tasks.clone_from(&sent.tasks);
+    let mut missing = node_tasks
+        .read_ids
+        .clone()
+        .unwrap_or_else(|| sent.tasks.keys().copied().collect());
     for group in &node_tasks.groups {
         let routes = group
             .tasks
@@ -252,11 +258,12 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
                 has_short_grace(state, task),
                 routes,
             );
-            update.sent.tasks.insert(id, entry);
+            missing.remove(&id);
             if may_still_run(task) {
                 update.sent.secrets.extend(secrets(state, task, group.spec));
             }
             if sent.tasks.get(&id) != Some(&entry) {
+                update.sent.tasks.insert(id, entry);
                 update.put.extend(to_assigned_task(state, task));
             }
         }
@@ -271,8 +278,9 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
             intent.desired = intent.desired.max(DesiredState::Shutdown.into());
         }
         let entry = SentTask::Withheld(intent, has_short_grace(state, task));
-        update.sent.tasks.insert(id, entry);
+        missing.remove(&id);
         if sent.tasks.get(&id) != Some(&entry) {
+            update.sent.tasks.insert(id, entry);
             update.put.extend(to_withheld_task(state, task, intent));
         }
     }
@@ -297,8 +305,8 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
         }
     }
     update.has_prefetch_changed = update.sent.prefetched != sent.prefetched;
-    let removed = sent.tasks.keys().filter(|id| !update.sent.tasks.contains_key(id));
-    update.remove = removed.copied().collect();
+    missing.retain(|id| update.sent.tasks.remove(id).is_some());
+    update.remove = missing.into_iter().collect();
     update.secrets = update.sent.secrets.difference(&sent.secrets).copied().collect();
     update.forget = sent.secrets.difference(&update.sent.secrets).copied().collect();
     // The task of a backup job may still be stopping.

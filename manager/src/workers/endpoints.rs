@@ -14,7 +14,7 @@ use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::spec::InboundSpec;
 use bulkhead_proto::wire::{
     AddressLease, Kind, Network, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task,
-    TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
+    TaskEndpoint, TaskKey, UpstreamCheck, UpstreamServices,
 };
 use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
@@ -35,16 +35,10 @@ const MAX_REPORTED_STACKS: usize = 64;
 /// those tasks connect to (their upstreams). Also returns the value of `Node.stacks_over_share`.
 pub(crate) fn routes_for_node(node_tasks: &NodeTasks<'_>) -> (UpstreamServices, Vec<String>) {
     let NodeTasks { state, node, .. } = *node_tasks;
-    // Include stopping tasks, whose connections are still draining, and lost tasks, which may still be
-    // running and need their service's inbound policy.
-    let needs_routes: fn(&Task) -> bool = |task| task.is_live() || task.state() == TaskState::Lost;
-    let groups = || node_tasks.groups_with(needs_routes);
+    let groups = || node_tasks.groups.iter().filter(|group| group.routed_count() > 0);
     let host_ports = host_ports::for_node(state, node, groups().map(|group| group.spec));
     let mut services: BTreeMap<&str, ServiceEndpoints> = BTreeMap::new();
-    let clients = Vec::from_iter(groups().map(|group| {
-        let task_count = group.tasks.iter().filter(|task| needs_routes(task)).count();
-        (group.newest_spec, task_count)
-    }));
+    let clients = Vec::from_iter(groups().map(|group| (group.newest_spec, group.routed_count())));
     let routed = routed_members(&clients, |client| network_members(state, client).collect());
     let mut hostnames = dns_names::HostnameCache::new();
     let mut claimed_hostnames = dns_names::ClaimedHostnames::new();
@@ -398,7 +392,9 @@ pub(crate) fn authorized_identity(state: &State, node: NodeId, task_key: &TaskKe
 
 #[cfg(test)]
 pub(crate) mod testing {
-    use bulkhead_proto::wire::{DesiredState, NodeDescription, Role, ServiceVersion, TaskStatus, Upstream};
+    use bulkhead_proto::wire::{
+        DesiredState, NodeDescription, Role, ServiceVersion, TaskState, TaskStatus, Upstream,
+    };
 
     use super::*;
     pub(crate) use crate::testing::commit;
@@ -458,7 +454,7 @@ pub(crate) mod testing {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{Change, DesiredState, NetworkMember};
+    use bulkhead_proto::wire::{Change, DesiredState, NetworkMember, TaskState};
     use bulkhead_raft::state::{create, replace};
 
     use super::testing::{commit, node, service, task};

@@ -65,6 +65,8 @@ pub struct WorkerSessionTable(Arc<SessionTableState>);
 #[derive(Default)]
 struct SessionTableState {
     next: AtomicU64,
+    /// The state up to which the sessions have been told of changes. It is locked before any other field.
+    followed: Mutex<State>,
     open: Mutex<BTreeMap<NodeId, Arc<SharedSessionState>>>,
     logs: Mutex<BTreeMap<u64, LogStream>>,
     log_shares: LogStreamShares,
@@ -140,6 +142,8 @@ pub(crate) struct SharedSessionState {
     pub(crate) wake: Notify,
     /// A notification that is signaled when the list of published ports has changed.
     pub(crate) published_changed: Notify,
+    /// The worker's tasks that have changed since the last call of [`SessionEntry::take_changes`].
+    changed_tasks: Mutex<BTreeSet<TaskId>>,
     /// A token that is canceled when the worker opens another session.
     pub(crate) replaced: CancellationToken,
     /// The log and exec requests for the worker. They are boxed, so that an empty queue takes little memory.
@@ -176,6 +180,13 @@ pub(crate) struct SessionEntry {
 }
 
 impl SessionEntry {
+    /// Returns `latest` or a newer state, and the worker's tasks that have changed between the previous call and that state.
+    pub(crate) fn take_changes(&self, latest: State) -> (State, BTreeSet<TaskId>) {
+        let followed = self.sessions.advance(latest);
+        let changed = std::mem::take(&mut *lock(&self.link.changed_tasks));
+        (followed.clone(), changed)
+    }
+
     /// Records that a message was received from the worker.
     pub(crate) fn record_activity(&self) {
         *lock(&self.link.last_received) = Instant::now();
@@ -217,6 +228,7 @@ impl WorkerSessionTable {
         let link = Arc::new(SharedSessionState {
             wake: Notify::new(),
             published_changed: Notify::new(),
+            changed_tasks: Mutex::default(),
             replaced: CancellationToken::new(),
             requests: sender,
             last_received: Mutex::new(Instant::now()),
@@ -526,9 +538,19 @@ impl WorkerSessionTable {
     pub async fn run(self, replica: RaftReplica, stop: CancellationToken) {
         tokio::select! {
             biased;
-            () = watch_state(&replica, &stop, |state, seen| self.follow(state, seen)) => {}
+            () = watch_state(&replica, &stop, |state, _| drop(self.advance(state.clone()))) => {}
             () = self.announce_published(&replica) => {}
         }
+    }
+
+    /// Follows the changes up to `latest`, unless that has been done. No others are followed while the guard is held.
+    fn advance(&self, latest: State) -> MutexGuard<'_, State> {
+        let mut followed = lock(&self.0.followed);
+        if latest.index() > followed.index() {
+            self.follow(&latest, &followed);
+            *followed = latest;
+        }
+        followed
     }
 
     fn follow(&self, state: &State, seen: &State) {
@@ -546,9 +568,11 @@ impl WorkerSessionTable {
         let mut published_cache = lock(&self.0.published_cache);
         for &difference in &differences {
             let workers = affected_workers(&difference).into_iter();
-            workers
-                .filter_map(|node| NodeId::try_from(node).ok())
-                .for_each(|node| wake(&node));
+            let task = difference.of::<Task>().and_then(|(old, new)| new.or(old));
+            for link in workers.filter_map(|node| open.get(&NodeId::try_from(node).ok()?)) {
+                lock(&link.changed_tasks).extend(task.and_then(|task| TaskId::try_from(&task.id[..]).ok()));
+                link.wake.notify_one();
+            }
             if let Some((_, Some(task))) = difference.of::<Task>() {
                 super::prefetch::nodes_for(state, task).for_each(|node| wake(&node));
             }
@@ -612,7 +636,8 @@ fn affects_managers(difference: &ChangedObject<'_>) -> bool {
 /// notifies no worker.
 fn affected_workers<'a>(difference: &ChangedObject<'a>) -> Vec<&'a [u8]> {
     if let Some((old, new)) = difference.of::<Task>() {
-        let moved = old.map(|task| &task.node_id) != new.map(|task| &task.node_id);
+        let placement = |task: &'a Task| (&task.node_id, &task.volumes);
+        let moved = old.map(placement) != new.map(placement);
         return match (old, new) {
             // The removal of a volume may have waited for this task.
             (_, Some(new)) if new.backup.is_some() && !new.is_live() => vec![&new.node_id[..]],

@@ -51,8 +51,7 @@ pub(super) fn withhold_tasks<'a>(
 ) -> Vec<&'a Task> {
     let mut classes: BTreeMap<TaskClass, Vec<_>> = BTreeMap::new();
     for group in groups.iter() {
-        let kept = group.tasks.first().and_then(|task| kept_routes(state, task));
-        let spec_bytes = group.spec.encoded_len() + kept.map_or(0, |kept| kept.encoded_len());
+        let spec_bytes = spec_bytes(state, group);
         for &task in &group.tasks {
             let class = match (task.is_live(), group.spec.stack.is_empty()) {
                 (true, true) => TaskClass::LiveOutsideStack,
@@ -99,6 +98,41 @@ pub(super) fn withhold_tasks<'a>(
     live.into_iter().chain(kept).map(|(_, task)| task).collect()
 }
 
+/// Returns an upper bound on what the tasks of `groups` need, including the unread ones. [`withhold_tasks`] withholds
+/// nothing from a total of this size.
+pub(super) fn max_task_bytes(state: &State, groups: &[TaskGroup<'_>]) -> usize {
+    let mut total = 0;
+    for group in groups {
+        let spec_bytes = spec_bytes(state, group);
+        for (is_live, unread) in [(true, group.unread.live), (false, group.unread.terminated)] {
+            let (mut share, mut largest) = (TaskShare::default(), 0);
+            for task in group.tasks.iter().filter(|task| task.is_live() == is_live) {
+                share.add_task(state, task, group, spec_bytes);
+                largest = largest.max(spec_bytes + task_bytes(state, task, group.spec));
+            }
+            total += share.bytes + unread * largest;
+        }
+    }
+    total
+}
+
+/// Returns the size of the specs that are sent with each task of `group`.
+fn spec_bytes(state: &State, group: &TaskGroup<'_>) -> usize {
+    let kept = group.tasks.first().and_then(|task| kept_routes(state, task));
+    group.spec.encoded_len() + kept.map_or(0, |kept| kept.encoded_len())
+}
+
+/// Returns what a task needs apart from its specs and the objects that it shares with other tasks.
+fn task_bytes(state: &State, task: &Task, spec: &ServiceSpec) -> usize {
+    // The proxy's configuration has a copy of these for each task.
+    let sites = spec
+        .secrets
+        .iter()
+        .filter(|secret| secret.tls_port != 0 && may_still_run(task));
+    let sites = sites.filter_map(|secret| state.by_id::<Secret>(&secret.secret_id));
+    TASK_OVERHEAD_BYTES * (1 + task.volumes.len()) + sites.map(|secret| secret.encoded_len()).sum::<usize>()
+}
+
 /// What the tasks of one stack need on a node.
 #[derive(Debug, Default)]
 struct TaskShare {
@@ -110,14 +144,10 @@ struct TaskShare {
 impl TaskShare {
     /// Adds a task of `group` and the objects that it needs.
     fn add_task(&mut self, state: &State, task: &Task, group: &TaskGroup<'_>, spec_bytes: usize) {
-        let mut bytes = spec_bytes + TASK_OVERHEAD_BYTES * (1 + task.volumes.len());
+        let mut bytes = spec_bytes + task_bytes(state, task, group.spec);
         let mut objects = BTreeSet::from_iter(ObjectKey::parse(Kind::Service, &task.service_id));
         if may_still_run(task) {
             objects.extend(sent_objects(group.spec));
-            // The proxy's configuration has a copy of these for each task.
-            let sites = group.spec.secrets.iter().filter(|secret| secret.tls_port != 0);
-            let sites = sites.filter_map(|secret| state.by_id::<Secret>(&secret.secret_id));
-            bytes += sites.map(|secret| secret.encoded_len()).sum::<usize>();
         }
         objects.retain(|key| !self.objects.contains(key));
         for key in &objects {
@@ -283,6 +313,7 @@ mod tests {
             spec,
             newest_spec: spec,
             tasks: tasks.iter().collect(),
+            unread: Default::default(),
         }));
         let withheld = withhold_tasks(&State::default(), &mut groups, 0);
         assert!(groups.is_empty());

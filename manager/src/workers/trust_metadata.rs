@@ -65,6 +65,9 @@ impl SentTrustMetadata {
     ) -> Vec<TrustMetadataFile> {
         let state = node_tasks.state;
         let newest_root = trust::root_version(state);
+        if newest_root == 0 {
+            return Vec::new(); // the cluster has no repository
+        }
         // A new worker gets every root, because its join token may pin any of them. The newest root is always sent,
         // because a worker may pin it again after a restore.
         let first_root = self.known_root.saturating_add(1).min(newest_root);
