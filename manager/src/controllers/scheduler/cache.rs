@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -32,6 +32,8 @@ pub(crate) struct SchedulerCache {
     preempting: BTreeMap<Id, Arc<Object>>,
     /// An index of all tasks by service, slot (replica position) and attempt.
     slots: OrdMap<(Id, u32, u32), Id>,
+    /// The slots that have more than one live task, by service.
+    overlapping: BTreeSet<(Id, u32)>,
 }
 
 /// Sort key of a task that needs a node: highest priority first, then the one that has waited longest.
@@ -65,7 +67,8 @@ impl PendingTask {
 impl PartialEq for SchedulerCache {
     fn eq(&self, other: &Self) -> bool {
         let of = |cache: &Self| cache.state.index();
-        let same = of(self) == of(other) && self.slots == other.slots;
+        let same =
+            of(self) == of(other) && self.slots == other.slots && self.overlapping == other.overlapping;
         let waiting = self.pending.keys().eq(other.pending.keys())
             && self.preempting.keys().eq(other.preempting.keys());
         same && self.nodes == other.nodes && waiting
@@ -84,6 +87,7 @@ impl SchedulerCache {
     pub(crate) fn follow(&mut self, state: State, mut on_change: impl FnMut(&ChangedObject<'_>)) {
         let older = std::mem::replace(&mut self.state, state.clone());
         let mut priority_changed = false;
+        let mut changed_slots = Vec::new();
         for difference in state.since(&older) {
             if let Some((old, new)) = difference.of::<Task>() {
                 if let Some(task) = old {
@@ -95,6 +99,12 @@ impl SchedulerCache {
                     self.track(&state, task, object);
                 }
                 self.update_slot_index(old, new);
+                let role = |task: &Task| (task.attempt, task.is_live());
+                if old.map(role) != new.map(role)
+                    && let Some(task) = new.or(old).filter(|task| !task.is_one_off())
+                {
+                    changed_slots.extend(id(&task.service_id).map(|service| (service, task.slot)));
+                }
             }
             if let Some((old, new)) = difference.of::<Node>()
                 && let Some(id) = old.or(new).and_then(|node| id(&node.id))
@@ -107,6 +117,9 @@ impl SchedulerCache {
                 priority_changed |= priority(old) != priority(new);
             }
             on_change(&difference);
+        }
+        for (service, slot) in changed_slots {
+            self.update_overlapping(service, slot);
         }
         if priority_changed {
             let with_new_key = |task: Arc<Object>| Some((PendingTask::of(&state, Task::of(&task)?)?, task));
@@ -168,14 +181,16 @@ impl SchedulerCache {
 
     /// Returns the nodes of the old tasks that a start-first update is replacing in these `slots`, once for each task.
     pub(super) fn nodes_of_outgoing(&self, service_id: &[u8], slots: RangeInclusive<u32>) -> Vec<Id> {
-        let Some(service) = self.state.by_id::<Service>(service_id) else {
+        let Some(service) = id(service_id) else {
             return Vec::new();
         };
-        let tasks = self.tasks_of(service, slots);
-        let tasks = Vec::from_iter(tasks.filter(|task| task.is_live() && !task.is_one_off()));
         let mut nodes = Vec::new();
-        for slot in tasks.chunk_by(|a, b| a.slot == b.slot) {
-            if let [older @ .., newest] = slot
+        for &(_, slot) in self
+            .overlapping
+            .range((service, *slots.start())..=(service, *slots.end()))
+        {
+            let tasks = Vec::from_iter(self.live_tasks(service, slot));
+            if let [older @ .., newest] = &tasks[..]
                 && newest.desired() == DesiredState::Running
             {
                 let outgoing = older.iter().filter(|old| old.spec_version != newest.spec_version);
@@ -183,6 +198,21 @@ impl SchedulerCache {
             }
         }
         nodes
+    }
+
+    /// Returns the live tasks of a slot, oldest attempt first.
+    fn live_tasks(&self, service: Id, slot: u32) -> impl Iterator<Item = &Task> {
+        let ids = self.slots.range((service, slot, 0)..=(service, slot, u32::MAX));
+        ids.filter_map(|(_, task)| self.state.by_id::<Task>(&task.to_be_bytes()))
+            .filter(|task| task.is_live())
+    }
+
+    fn update_overlapping(&mut self, service: Id, slot: u32) {
+        if self.live_tasks(service, slot).count() > 1 {
+            self.overlapping.insert((service, slot));
+        } else {
+            self.overlapping.remove(&(service, slot));
+        }
     }
 
     /// Updates the slot index for a task that was created, deleted or given another attempt number.

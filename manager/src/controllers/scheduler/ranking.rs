@@ -17,7 +17,7 @@ pub(super) enum NodeRanking {
     LeastLoaded {
         /// The nodes on which the service already has replicas or recent failures. Their rank depends on
         /// those counts as well as on their load.
-        used_nodes: BinaryHeap<Reverse<WorkerPlacementRank>>,
+        used_nodes: RankQueue,
         /// The nodes that were initially in `used_nodes`. They are ranked there, so the search of all nodes
         /// by load skips them.
         skipped: BTreeSet<NodeIndex>,
@@ -52,7 +52,7 @@ impl NodeRanking {
         let used_nodes = reservations.ranks_of_used_nodes(request.service, now_ms);
         Self::LeastLoaded {
             skipped: used_nodes.iter().map(|rank| rank.index).collect(),
-            used_nodes: used_nodes.into_iter().map(Reverse).collect(),
+            used_nodes: RankQueue::new(used_nodes),
         }
     }
 
@@ -78,8 +78,7 @@ impl NodeRanking {
             return false;
         }
         reservations.adjust_in_place(node_index, request.service, spec, adjustment);
-        used_nodes.retain(|Reverse(rank)| rank.index != node_index);
-        used_nodes.push(Reverse(reservations.rank(node_index, request.service, now_ms)));
+        used_nodes.replace(reservations.rank(node_index, request.service, now_ms));
         true
     }
 
@@ -111,13 +110,53 @@ impl NodeRanking {
                         }
                         Some(node_index) => break reservations.rank(node_index, request.service, now_ms),
                         None => {
-                            let mut ranks = std::iter::from_fn(|| Some(used_nodes.pop()?.0));
+                            let mut ranks = std::iter::from_fn(|| used_nodes.pop());
                             break ranks.find(|rank| fits(reservations.node_info(rank.index)))?;
                         }
                     }
                 };
-                used_nodes.push(Reverse(rank.with_another()));
+                used_nodes.push(rank.with_another());
                 Some(rank.index)
+            }
+        }
+    }
+}
+
+/// A priority queue of nodes, in which a node's rank can be replaced without searching for it.
+pub(super) struct RankQueue {
+    /// The ranks, each with the revision that its node had. Those of earlier revisions are skipped.
+    heap: BinaryHeap<Reverse<(WorkerPlacementRank, u32)>>,
+    revisions: BTreeMap<NodeIndex, u32>,
+}
+
+impl RankQueue {
+    fn new(ranks: Vec<WorkerPlacementRank>) -> Self {
+        Self {
+            heap: ranks.into_iter().map(|rank| Reverse((rank, 0))).collect(),
+            revisions: BTreeMap::new(),
+        }
+    }
+
+    fn revision(&self, node_index: NodeIndex) -> u32 {
+        self.revisions.get(&node_index).copied().unwrap_or(0)
+    }
+
+    /// Adds a node that is not in the queue.
+    fn push(&mut self, rank: WorkerPlacementRank) {
+        let revision = self.revision(rank.index);
+        self.heap.push(Reverse((rank, revision)));
+    }
+
+    fn replace(&mut self, rank: WorkerPlacementRank) {
+        *self.revisions.entry(rank.index).or_default() += 1;
+        self.push(rank);
+    }
+
+    fn pop(&mut self) -> Option<WorkerPlacementRank> {
+        loop {
+            let Reverse((rank, revision)) = self.heap.pop()?;
+            if revision == self.revision(rank.index) {
+                return Some(rank);
             }
         }
     }
