@@ -325,6 +325,10 @@ impl KeyRing {
         let key = self.open_envelope(cluster, epoch, own)?;
         let result = work(&key);
         let envelope = Some(own.clone());
+        // A retired key could decrypt old copies of the state. The keys of a backup have no envelope to open again.
+        cache.retain(|known, cached| {
+            cached.envelope.is_none() || cluster.key_ring.iter().any(|entry| entry.epoch == *known)
+        });
         cache.insert(epoch, CachedEpochKey { key, envelope });
         Ok(result)
     }
@@ -451,6 +455,28 @@ mod tests {
                 assert_eq!(opened.as_slice(), b"hunter2");
             }
         }
+    }
+
+    #[test]
+    fn retired_key_is_forgotten_at_the_next_rotation() {
+        let leader = ring(1);
+        let mut cluster = cluster(&leader);
+        let recipients = [(node(1), &leader.public()[..])];
+        let oldest = leader.seal(&cluster, SECRET, b"hunter2").expect("encrypted");
+        let mut newest = oldest.clone();
+        for _ in 0..2 {
+            cluster.key_ring = leader
+                .with_next_epoch(&cluster, &recipients, 0)
+                .expect("a key ring");
+            newest = leader.reseal(&cluster, SECRET, &newest).expect("has both keys");
+            cluster.key_ring.remove(0);
+        }
+        assert_eq!(
+            leader.open(&cluster, SECRET, &oldest),
+            Err(KeyRingError::NoEnvelope(1))
+        );
+        let opened = leader.open(&cluster, SECRET, &newest).expect("has the key");
+        assert_eq!(opened.as_slice(), b"hunter2");
     }
 
     #[test]
