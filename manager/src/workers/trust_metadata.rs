@@ -27,8 +27,11 @@ use crate::trust;
 pub(crate) struct DelegationCache(Mutex<BTreeMap<String, (u64, Arc<UnverifiedDelegations>)>>);
 
 impl DelegationCache {
-    fn of(&self, file: &TrustFile) -> Arc<UnverifiedDelegations> {
+    fn of(&self, state: &State, file: &TrustFile) -> Arc<UnverifiedDelegations> {
         let mut cache = lock(&self.0);
+        if !cache.contains_key(&file.name) {
+            cache.retain(|name, _| trust::file(state, name).is_some());
+        }
         let (version, delegations) = cache.entry(file.name.clone()).or_default();
         if *version != file.version() {
             (*version, *delegations) = (
@@ -175,7 +178,7 @@ fn delegated_roles(state: &State, path: &str, cache: &DelegationCache) -> BTreeS
         let Some(file) = trust::file(state, &name) else {
             continue;
         };
-        for delegate in cache.of(file).roles_for(path) {
+        for delegate in cache.of(state, file).roles_for(path) {
             if found.insert(delegate.to_owned()) {
                 pending.push(delegate.to_owned());
             }
@@ -201,6 +204,16 @@ mod tests {
             name: name.into(),
             content: content.into(),
             ..Default::default()
+        }
+    }
+
+    #[test]
+    fn delegation_cache_drops_removed_roles() {
+        let cache = DelegationCache::default();
+        for name in ["first", "second"] {
+            let file = stored(name, b"");
+            cache.of(&crate::testing::state([create(file.clone())]), &file);
+            assert_eq!(lock(&cache.0).len(), 1);
         }
     }
 
