@@ -3,16 +3,17 @@
 # Usage: tests/guest/hosts.sh PACKAGE-DIRECTORY [PHASE...]
 # Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
 # GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, deployments, ingress, backups, task_limits, tpm and dev_up.
-# The phases failover, slow_network and two_years each need only the phase boot, and end with guests that have no package.
+# The phases last_release, failover, slow_network and two_years each need only the phase boot, and end with guests that have no package.
 # With debug binaries or on a busy host, GUEST_QEMU_OPTIONS='-m 1536 -icount shift=0' slows the guests' clocks, so that no request times out.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 . "$(dirname "$0")/tpm.sh"
 . "$(dirname "$0")/failover.sh"
+. "$(dirname "$0")/last-release.sh"
 
 PHASES=(boot install form deploy restart upgrade backup replace address proxy_memory signing reboot power_cut remove_node purge
-    bad_input ssh failover slow_network two_years tarball monitoring deployments ingress backups task_limits tpm dev_up)
+    bad_input ssh last_release failover slow_network two_years tarball monitoring deployments ingress backups task_limits tpm dev_up)
 read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md

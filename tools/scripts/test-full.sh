@@ -21,6 +21,7 @@ need_root() { [ "$(id -u)" = 0 ] || skip root; }
 need_amd64() { [ "$(uname -m)" = x86_64 ] || skip "an amd64 host"; }
 need_docker() { docker info >/dev/null 2>&1 || skip Docker; }
 setup() { for group in "$@"; do bash tools/scripts/setup.sh "$group"; done; }
+last_release() { awk '!/^#/ { commit = $2 } END { print commit }' tests/releases.txt; }
 # The test target gives the dependencies the features that they have in `make test`, so that both share one build.
 build() { cargo build --locked --workspace --bins --test e2e "$@"; }
 
@@ -38,8 +39,8 @@ suite_upgrade() {
     need_root
     setup networks
     build
-    local from=${FROM:-$(awk '!/^#/ { commit = $2 } END { print commit }' tests/releases.txt)}
-    [ -d "$from" ] || from=$(bash tools/scripts/build-revision.sh "$from" "$target/upgrade")
+    local from=${FROM:-$(last_release)}
+    [ -d "$from" ] || from=$(bash tools/scripts/build-revision.sh binaries "$from" "$target/upgrade")
     BULKHEAD_OLD_BIN=$(realpath "$from") ignored_tests e2e hosts::upgrade::
 }
 
@@ -307,6 +308,10 @@ suite_hosts() {
     setup hosts
     make package-native
     lintian --fail-on error,warning "$target"/package/*_amd64.deb
+    if [[ -z ${OLD_PACKAGE:-} && ${PHASES:-last_release} == *last_release* ]]; then
+        OLD_PACKAGE=$(bash tools/scripts/build-revision.sh package "$(last_release)" "$target/upgrade")
+        export OLD_PACKAGE
+    fi
     # shellcheck disable=SC2086 # a list of phases
     bash tests/guest/hosts.sh "$target/package" ${PHASES:-}
 }
