@@ -363,9 +363,11 @@ suite_os() {
 
 suite_soak() {
     need_root
+    command -v python3 >/dev/null || skip Python
     setup networks
+    python3 -B -m doctest tests/soak/verdict.py
     make all
-    BULKHEAD_BIN=$release bash tools/scripts/soak.sh "$release/bulkhead-chaos" "${HOURS:-1}"
+    BULKHEAD_BIN=$release REPORTS=$directory/soak bash tests/soak/soak.sh
 }
 
 # Runs a suite, and stores its row of the table. Sets `has_failed` if it fails.
