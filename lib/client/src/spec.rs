@@ -427,6 +427,7 @@ fn backup_json(job: &BackupJob) -> BackupJobJson {
 /// The policy of an update or a rollback.
 #[derive(Debug, Serialize)]
 struct UpdateJson {
+    /// 0 if it is unset, as is `monitor_ms`.
     parallelism: u32,
     monitor_ms: u64,
     delay_ms: u64,

@@ -75,6 +75,7 @@ conditions! {
     ServiceUnschedulable: Service, Anyone;
     ServiceBelowReplicas: Service, Anyone;
     ServiceUpdatePaused: Service, Anyone;
+    ServiceRolledBack: Service, Anyone;
     ServicePortNotAllowed: Service, Anyone;
     ServiceSettingNotApplied: Service, Anyone;
     ServiceRouteFailing: Service, Anyone;

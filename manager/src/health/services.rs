@@ -13,7 +13,9 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::{State, current_spec};
 
 use super::replica::{CrashLoop, Replica};
-use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation, created_at, jobs, updated_at};
+use super::{
+    Condition, ConditionCode as Code, HOUR_MS, MINUTE_MS, Observation, created_at, jobs, updated_at,
+};
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
 use crate::controllers::orchestrator::revision;
 use crate::controllers::scheduler::{PlacementRequest, has_volumes};
@@ -68,6 +70,7 @@ pub(super) fn conditions(observed: &Observation, view: &State) -> Vec<Condition>
         if !found.iter().any(is_failure) || subject.rollback_changes_spec() {
             found.extend(subject.paused_update());
         }
+        found.extend(subject.late_rollback());
         if awaited.contains(&spec.name) && spec.schedule.is_none() {
             found.extend(jobs::awaited_run(&subject));
         }
@@ -341,6 +344,19 @@ impl<'a> ObservedService<'a> {
             .since(update.since)
             .because(&update.message);
         Some(condition.suggest(&format!("service {verb} {name}")))
+    }
+
+    /// Returns a condition for a recent rollback that no command has reported.
+    fn late_rollback(&self) -> Option<Condition> {
+        let (name, update) = (&self.spec.name, self.service.update.as_ref()?);
+        let is_rolled_back = update.has_failed_late && update.state() != UpdateState::Paused;
+        (is_rolled_back && !self.observed.has_lasted(update.since, HOUR_MS)).then(|| {
+            let summary = format!("service {name} was rolled back after its update had completed");
+            let condition = Condition::new(Code::ServiceRolledBack, Warning, summary)
+                .since(update.since)
+                .because(&update.message);
+            condition.suggest(&format!("service ps {name}"))
+        })
     }
 
     /// Returns a condition if several replicas serve, and all are on one node. It is a warning only if they can be moved.

@@ -695,6 +695,7 @@ fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
         clock_tests::skewed(HOUR_MS),
         certificate_tests::with_troubled_sites(),
         service_tests::with_lowered_ulimit(),
+        service_tests::with_late_rollback(),
         clone_tests::rolled_back(),
         path_tests::blocked_cluster(2),
         provider_tests::troubled(MINUTE_MS),

@@ -82,7 +82,7 @@ struct Evaluation<'a> {
 
 #[derive(Debug, PartialEq)]
 enum ConvergenceState<'a> {
-    /// All replicas are running and have stayed up.
+    /// All replicas are running, and have passed their health checks or stayed up.
     Converged,
     /// All replicas have converged, except those of a global service on nodes that are down or paused.
     Postponed,
@@ -146,11 +146,15 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
         .cloned()
         .unwrap_or_default();
     let spec = super::newest(&service);
-    let monitor = Duration::from_millis(spec.update.map_or(0, |update| update.monitor_ms));
+    let policy = spec.update.filter(|_| !summary.is_health_conclusive);
+    let monitor = policy.map_or(Duration::ZERO, |policy| policy.monitor_period());
     let mut is_monitored = |replica: &ReplicaProgress| {
         let task = replica.task.as_ref().and_then(|item| item.of::<Task>());
         task.is_some_and(|task| {
-            task.is_serving() && replica.is_current && now < seen.stable_at(task, monitor, now)
+            !monitor.is_zero()
+                && task.is_serving()
+                && replica.is_current
+                && now < seen.stable_at(task, monitor, now)
         })
     };
     // A large service lists no replicas. They are stable once the one that started last is.

@@ -3,20 +3,27 @@
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
+use std::time::Duration;
 
-use bulkhead_proto::Digest;
+use bulkhead_proto::object::{StateObject as _, current_spec};
 use bulkhead_proto::stack_name::stored_image_name;
+use bulkhead_proto::wire::Service;
+use bulkhead_proto::{Digest, limits};
 use serde::{Serialize, Serializer};
+use tokio::time::{Instant, sleep};
 
 use super::{
     LoadedStack, LocalVolume, ObjectChange, PullPolicy, ServiceAction, ServiceChange, conflicts, storage,
 };
+use crate::connection::ApiConnection;
 use crate::image::{self, ResolvedImage};
 use crate::service::signing::ServiceDefinitionSigner;
 use crate::{Client, ClientError, Code, Frontend, text};
 
 /// The size of the hash in a [`PlanId`].
 const IMAGES_HASH_BYTES: usize = 16;
+/// Interval at which a plan checks whether the leader still monitors the previous deployment.
+const MONITORING_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The options of a plan, and of the deployment that applies it.
 #[derive(Debug, Clone, Default)]
@@ -255,7 +262,9 @@ impl Client {
                 "its images are not those of the plan",
             ));
         }
-        if stack.set_moved_digests(pulls) {
+        let is_outdated = options.mode == PlanMode::Exact
+            && Box::pin(wait_until_final(connection, &stack.name)).await? > response.index;
+        if stack.set_moved_digests(pulls) || is_outdated {
             response = stack.send_deploy(connection, options, true).await?;
         }
         response = Box::pin(stack.plan_anonymous_volumes(connection, options, response)).await?;
@@ -389,6 +398,26 @@ impl LoadedStack {
             list.push(shown.to_string_lossy().into_owned());
         }
         (directories, files)
+    }
+}
+
+/// Waits while the leader monitors a finished update or deployment of `stack`, because its result would invalidate a plan.
+/// Returns the index of the last change to the stack's services.
+async fn wait_until_final(connection: &mut ApiConnection, stack: &str) -> Result<u64, ClientError> {
+    let deadline = Instant::now() + 2 * limits::UPDATE_MONITOR;
+    loop {
+        let mut services: Vec<Service> = connection.all().await?;
+        services.retain(|service| {
+            !service.removing && current_spec(service).is_some_and(|spec| spec.stack == stack)
+        });
+        let is_monitored = services.iter().any(|service| {
+            service.is_monitored_after_update()
+                || service.revisions.iter().any(|part| part.monitored_until != 0)
+        });
+        if !is_monitored || deadline <= Instant::now() {
+            return Ok(services.iter().map(Service::version).max().unwrap_or(0));
+        }
+        sleep(MONITORING_POLL_INTERVAL).await;
     }
 }
 

@@ -58,7 +58,7 @@ pub(crate) const DEPLOY: &[SchemaKey<ServiceBuilder>] = &[
     })
     .export(|object| exported(UPDATE, object.spec.update.get_or_insert_default())),
     SchemaKey::<ServiceBuilder>::custom("rollback_config", |reader, node, to| {
-        let mut policy = defaults().update.unwrap_or_default();
+        let mut policy = UpdatePolicy::default();
         reader.part("rollback", node, UPDATE, &mut policy);
         to.spec.rollback = reader.service.shown.contains_key("rollback").then_some(policy);
     })

@@ -21,11 +21,7 @@ pub fn defaults() -> ServiceSpec {
             delay_ms: in_millis(limits::RESTART_DELAY),
             ..Default::default()
         }),
-        update: Some(UpdatePolicy {
-            parallelism: limits::UPDATE_PARALLELISM,
-            monitor_ms: in_millis(limits::UPDATE_MONITOR),
-            ..Default::default()
-        }),
+        update: Some(UpdatePolicy::default()),
         stop_grace_ms: in_millis(limits::STOP_GRACE),
         ..Default::default()
     }

@@ -39,7 +39,13 @@ pub(super) const FIELDS: &[Field] = &[
         "UpdateConfig",
         UPDATE,
         &["update"],
-        |spec| spec.update.map(read_update).into(),
+        // Docker's defaults are another pace than none, so a client that sets them must cause a change.
+        |spec| {
+            spec.update
+                .filter(|policy| *policy != UpdatePolicy::default())
+                .map(read_update)
+                .into()
+        },
         write_update,
     ),
     Field::new(
@@ -202,10 +208,6 @@ fn read_update(policy: UpdatePolicy) -> Value {
         limits::MAX_REPLICAS => 0,
         other => other,
     };
-    let monitor_ms = match policy.monitor_ms {
-        0 => in_millis(limits::UPDATE_MONITOR),
-        other => other,
-    };
     let failure_action = match policy.failure_action() {
         FailureAction::Unspecified => "pause",
         FailureAction::Continue => "continue",
@@ -215,7 +217,7 @@ fn read_update(policy: UpdatePolicy) -> Value {
         "Parallelism": parallelism,
         "Delay": nanos(policy.delay_ms),
         "FailureAction": failure_action,
-        "Monitor": nanos(monitor_ms),
+        "Monitor": nanos(in_millis(policy.monitor_period())),
         "MaxFailureRatio": f64::from(policy.max_failure_permille) / 1_000.0,
         "Order": if policy.start_first { "start-first" } else { "stop-first" },
     })

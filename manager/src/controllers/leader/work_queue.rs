@@ -354,7 +354,7 @@ impl UnprocessedStateChanges {
         } else if let Some((old, new)) = difference.of::<Service>() {
             self.mark_services_dirty(old.or(new).and_then(|service| service.key()));
             self.capacity_changed = true; // the service may request fewer resources
-            self.deployments_changed |= new.and_then(Service::open_revision).is_some();
+            self.deployments_changed |= new.and_then(Service::fallible_revision).is_some();
             let networks =
                 |service: Option<&'a Service>| service.and_then(current_spec).map(|spec| &spec.networks);
             self.networks_changed |= networks(old) != networks(new);

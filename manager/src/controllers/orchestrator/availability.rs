@@ -67,6 +67,8 @@ pub(super) struct StopRule<'a> {
     pub(super) state: &'a State,
     /// The service's effective update policy.
     pub(super) policy: UpdatePolicy,
+    /// The spec version whose tasks take over from those of other versions as soon as they are healthy.
+    pub(super) checked_version: Option<u64>,
     pub(super) now_ms: i64,
 }
 
@@ -115,11 +117,13 @@ impl<'a> StopRule<'a> {
     }
 
     /// Returns whether `other` serves the slot at least as well as `task`. A newer task must first have stayed up for
-    /// the monitor period.
+    /// the monitor period, unless an update relies on its health check.
     fn serves_instead(self, other: &Task, task: &Task) -> bool {
         let is_older = other.attempt < task.attempt;
         if is_available(self.state, other) {
-            is_older || update::monitor_deadline(other, &self.policy) <= self.now_ms
+            let is_checked =
+                self.checked_version == Some(other.spec_version) && other.spec_version != task.spec_version;
+            is_older || is_checked || update::monitor_deadline(other, &self.policy) <= self.now_ms
         } else {
             // If neither node responds, one of the two tasks is kept.
             let is_better = is_older || !task.is_serving();

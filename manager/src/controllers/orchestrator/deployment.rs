@@ -3,11 +3,14 @@
 //! A deployment commits all new specs at once, and gives each of its services an open revision. A service with
 //! dependencies is *held* until they are ready: its old tasks run and restart, and no new one starts. The revision succeeds
 //! once all services are ready. If one fails, all of them return to their previous specs. A pruned service keeps running, and
-//! is removed only after the others have succeeded.
+//! is removed only after the others have succeeded. A revision that has relied on health checks can still fail for one monitor
+//! period after its success.
 //! See `docs/decisions/0085-a-deployment-is-one-unit.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::limits;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
@@ -49,7 +52,7 @@ enum Stage {
 pub(crate) fn plan(state: &State, planned: &ControllerPlan, now_ms: i64) -> ControllerPlan {
     let open = state
         .services()
-        .filter(|service| !service.removing && service.open_revision().is_some());
+        .filter(|service| !service.removing && service.fallible_revision().is_some());
     let mut stacks: BTreeMap<&str, Vec<&Service>> = open
         .filter_map(current_spec)
         .map(|spec| (spec.stack.as_str(), Vec::new()))
@@ -116,8 +119,25 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
             None => {}
         }
     }
+    if members.is_empty() {
+        changes.extend(monitor(state, services, number, now_ms));
+        return changes;
+    }
     let ended = latest().find(|part| part.number == number && part.state() != RevisionState::Unspecified);
     let kept = Vec::from_iter(members.iter().copied().filter(|(_, part)| !part.is_pruned));
+    let prunes = kept.len() < members.len();
+    let monitored_until = match ended {
+        Some(part) => part.monitored_until,
+        None if !prunes && kept.iter().any(|(service, _)| relies_on_health(state, service)) => {
+            now_ms.saturating_add(millis(limits::UPDATE_MONITOR))
+        }
+        None => 0,
+    };
+    // Nothing is pruned while an update can still fail.
+    let must_wait = prunes
+        && kept
+            .iter()
+            .any(|(service, _)| service.is_monitored_after_update());
     let next = match ended {
         None => check_members(&members, kept.len()).and_then(|()| examine(state, services, &kept, now_ms)),
         Some(part) if part.state() == RevisionState::Succeeded => Ok(Next::Succeed),
@@ -130,6 +150,7 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
         let new = match &next {
             Err(failure) => give_up(state, service, part, failure, now_ms),
             Ok(Next::Release(ids)) if !ids.contains(&service.id) => continue,
+            Ok(Next::Succeed) if must_wait => continue,
             // A removal cannot be undone, so the success must be committed first.
             Ok(Next::Succeed) if part.is_pruned && !kept.is_empty() => continue,
             Ok(next) => {
@@ -146,7 +167,8 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
                             .iter()
                             .find(|version| version.number == part.spec_version);
                         part.spec = deployed.and_then(|version| version.spec.clone());
-                        part.previous = None;
+                        part.monitored_until = monitored_until;
+                        part.previous.take_if(|_| monitored_until == 0);
                     }
                 });
                 new
@@ -155,6 +177,79 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
         changes.push((service, new));
     }
     changes
+}
+
+/// Returns the changes that end the monitoring of the revisions that have succeeded. The latest one, `number`, fails if one of
+/// its services does. A revision of which a user has since changed a part is final, because it could not return as a whole.
+fn monitor<'a>(
+    state: &'a State,
+    services: &[&'a Service],
+    number: u64,
+    now_ms: i64,
+) -> Vec<(&'a Service, Service)> {
+    let parts = || {
+        services
+            .iter()
+            .filter_map(|&service| Some((service, service.revisions.last()?)))
+    };
+    let monitored = || parts().filter(|(_, part)| part.monitored_until != 0);
+    let members = Vec::from_iter(monitored().filter(|(_, part)| part.number == number));
+    let is_whole = members
+        .iter()
+        .all(|(_, part)| part.member_count as usize == members.len());
+    let failure = if is_whole {
+        let mut checked = members
+            .iter()
+            .filter(|(service, _)| may_fail_late(state, service));
+        checked.find_map(|(service, part)| stage_of(state, service, part.index, now_ms).err())
+    } else {
+        let failed =
+            parts().find(|(_, part)| part.number == number && part.state() != RevisionState::Succeeded);
+        failed.map(|(_, part)| Failure {
+            message: part.message.clone(),
+            task_id: part.failed_task_id.clone(),
+        })
+    };
+    let continues = is_whole
+        && members.iter().any(|(service, part)| {
+            update::is_still_monitored(part.monitored_until, now_ms) || service.is_monitored_after_update()
+        });
+    let changes = monitored().filter_map(|(service, part)| match &failure {
+        Some(failure) if part.number == number => {
+            Some((service, give_up(state, service, part, failure, now_ms)))
+        }
+        None if part.number == number && continues => None,
+        Some(_) | None => {
+            let mut new = service.clone();
+            end_monitoring(&mut new);
+            Some((service, new))
+        }
+    });
+    changes.collect()
+}
+
+/// Returns whether the service counts as ready before its monitor period has ended.
+fn relies_on_health(state: &State, service: &Service) -> bool {
+    current_spec(service).is_some_and(|spec| update::is_health_conclusive(state, service, spec))
+}
+
+/// Returns whether a failure of the service counts after its revision has succeeded. Its own rollback may already have
+/// restored a spec without a health check.
+fn may_fail_late(state: &State, service: &Service) -> bool {
+    relies_on_health(state, service)
+        || service
+            .update
+            .as_ref()
+            .is_some_and(|status| status.has_failed_late)
+}
+
+/// Makes the success of the service's latest revision final, if it is still monitored.
+pub(crate) fn end_monitoring(service: &mut Service) {
+    edit_revision(service, |part| {
+        if std::mem::take(&mut part.monitored_until) != 0 {
+            part.previous = None;
+        }
+    });
 }
 
 /// Fails if a user has stopped or removed a service of the deployment, of which `kept` are not pruned. The others would
@@ -304,7 +399,7 @@ fn stage_of(state: &State, service: &Service, index: u64, now_ms: i64) -> Result
     let newest = service.versions.last().map_or(0, |version| version.number);
     let has_rolled_back = status.is_rollback
         && service
-            .open_revision()
+            .fallible_revision()
             .is_some_and(|part| newest > part.spec_version);
     if has_rolled_back || status.state() == UpdateState::Paused {
         let failed = tasks().filter(|task| update::has_failed(task, spec));
@@ -322,13 +417,14 @@ fn stage_of(state: &State, service: &Service, index: u64, now_ms: i64) -> Result
         let reason = format!("replica {} was interrupted, and runs at most once", task.slot);
         return Err(failure(&reason, Some(task)));
     }
-    let monitor_ms = spec.update.map_or(0, |policy| policy.monitor_ms);
+    let policy = spec.update.filter(|_| !summary.is_health_conclusive);
+    let monitor_ms = policy.map_or(0, |policy| millis(policy.monitor_period()));
     let last_started = summary
         .last_started
         .as_ref()
         .and_then(|replica| replica.task.as_ref()?.of::<Task>()?.meta.as_ref());
     let is_monitored = monitor_ms > 0
-        && last_started.is_some_and(|meta| now_ms < meta.updated_at.saturating_add_unsigned(monitor_ms));
+        && last_started.is_some_and(|meta| now_ms < meta.updated_at.saturating_add(monitor_ms));
     // The nodes of a new global service have not been counted yet.
     let is_settled = summary.settled.saturating_add(summary.postponed) == spec.replicas
         && !(spec.global && spec.replicas == 0);
@@ -426,6 +522,8 @@ fn give_up(
         part.set_state(result);
         part.is_held &= result == RevisionState::Failed;
         part.message = message;
+        part.monitored_until = 0;
+        part.spec = None;
         part.failed_task_id.clone_from(&failure.task_id);
         part.previous = None;
         part.deferred = None;
@@ -480,7 +578,7 @@ fn restore(
             newest.spec = Some(spec);
         }
     } else {
-        if new.versions.len() >= bulkhead_proto::limits::MAX_SPEC_VERSIONS {
+        if new.versions.len() >= limits::MAX_SPEC_VERSIONS {
             revision::prune_versions(&mut new, &in_use(state, service));
         }
         new = revision::add_version(new, spec, now_ms).map_err(|error| error.to_string())?;
@@ -501,6 +599,7 @@ fn restore(
         message: message.to_owned(),
         since: now_ms,
         is_rollback: true,
+        has_failed_late: part.monitored_until != 0,
         ..UpdateStatus::default()
     });
     Ok(new)

@@ -140,6 +140,7 @@ pub(super) fn plan(
     let rule = StopRule {
         state,
         policy: update::policy(service, spec),
+        checked_version: None,
         now_ms,
     };
     for (slot, tasks) in slots {

@@ -20,7 +20,7 @@ use super::availability::{StopRule, closed_node, postponing_node};
 use super::cron::DueCronRuns;
 use super::desired_slots::DesiredReplicaSlots;
 use super::enforcer::PlacementRules;
-use super::update::{MonitorStatus, ResponseCheck, UpdateDecision, UpdateProgress};
+use super::update::{MonitorStatus, ResponseCheck, UpdateDecision, UpdatePace, UpdateProgress};
 use super::{drain, one_off, outage, revision, service_removal, task, update};
 use crate::api::control::images::admission::check_restored_image;
 use crate::api::control::images::definitions::check_signed;
@@ -105,7 +105,7 @@ pub(crate) fn plan(
     if service.removing {
         return service_removal::plan(cache, service, dirty, time);
     }
-    if known.is_none() && is_update_in_progress(service) {
+    if known.is_none() && (is_update_in_progress(service) || service.is_monitored_after_update()) {
         *dirty = ReplicaSlotsToReconcile::all();
     }
     let slots = collect_slots(cache, service, dirty);
@@ -156,6 +156,7 @@ struct ReconcilePass<'a> {
     spec: &'a wire::ServiceSpec,
     /// The effective update policy.
     policy: wire::UpdatePolicy,
+    pace: UpdatePace,
     monitor: MonitorStatus<'a>,
     rules: PlacementRules<'a>,
     /// The spec versions that have the latest task template, once they were needed.
@@ -184,6 +185,7 @@ impl<'a> ReconcilePass<'a> {
             latest_version: newest.number,
             spec,
             policy: update::policy(service, spec),
+            pace: UpdatePace::of(state, service, spec),
             monitor: MonitorStatus::of(service, check, now_ms),
             rules: PlacementRules::of(state, service),
             up_to_date: OnceCell::new(),
@@ -212,7 +214,7 @@ impl<'a> ReconcilePass<'a> {
         let update = match &due {
             _ if is_held => UpdateDecision::default(),
             Some(due) => update::plan_scheduled(self.service, due, &slots, self.now_ms),
-            None if self.service.update_state() == UpdateState::Updating => {
+            None if update::is_active(self.service) => {
                 self.plan_update(&desired, &mut slots, dirty, progress)
             }
             None if self.spec.global && !is_update_in_progress(self.service) => {
@@ -341,11 +343,12 @@ impl<'a> ReconcilePass<'a> {
                 Some(NodeStatus::Suspect) => &[][..], // counts as in progress until the node is ready or down
                 Some(_) => continue,
             };
-            progress.observe(slot, tasks, self.spec, &self.policy, self.monitor.passed_until);
+            progress.observe(slot, tasks, self.spec, &self.pace, self.monitor.passed_until);
         }
         let update = update::plan(
             self.service,
             &self.policy,
+            &self.pace,
             desired.count(),
             progress,
             self.monitor,
@@ -425,6 +428,7 @@ impl<'a> ReconcilePass<'a> {
         StopRule {
             state: self.state,
             policy: self.policy,
+            checked_version: self.pace.is_health_conclusive.then_some(self.latest_version),
             now_ms: self.now_ms,
         }
     }

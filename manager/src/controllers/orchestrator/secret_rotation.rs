@@ -124,7 +124,7 @@ fn with_new_value(
         kept.extend(service.versions.last().map(|version| version.number));
     }
     // An update in progress may have to roll back to the value that worked.
-    let may_roll_back = is_update_in_progress(service);
+    let may_roll_back = is_update_in_progress(service) || service.is_monitored_after_update();
     kept.extend(
         rollback_target(service)
             .filter(|_| may_roll_back)

@@ -6,6 +6,7 @@ mod cluster;
 mod converge;
 mod crowding;
 mod outages;
+mod pace;
 mod planned_moves;
 mod responses;
 mod updates;

@@ -1,14 +1,15 @@
 //! Rolling updates: moves a service's slots to its latest spec, a few at a time, and applies the failure
 //! policy.
 //!
-//! The old task stops before the new one starts, unless the policy is start-first. A slot is in progress
-//! until its new task has run unchanged for the monitor period. That period is measured from the task
-//! record's last write, which uses a manager's clock and never a worker's. While an update is paused, the
-//! other slots keep their current spec, also when they restart.
+//! The old task stops before the new one starts, unless the policy is start-first. The module `pace` decides for how long
+//! a slot is in progress, and how many may be. A task's uptime is measured from its record's last write, which uses a
+//! manager's clock and never a worker's. An update that has relied on health checks can still fail for one monitor period
+//! after it has completed. While an update is paused, the other slots keep their current spec, also when they restart.
 //!
 //! The update of a service with routes also fails if its new tasks respond with more server errors. The module
 //! `response_monitor` checks that.
 
+mod pace;
 mod progress;
 
 use std::collections::BTreeSet;
@@ -19,6 +20,7 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState};
 use bulkhead_raft::state::{State, current_spec};
 
+pub(crate) use self::pace::{UpdatePace, has_slot_identity, is_health_conclusive, writes_volume};
 use self::progress::SlotPhase;
 pub(crate) use self::progress::UpdateProgress;
 use super::cron::DueCronRuns;
@@ -26,6 +28,8 @@ use super::replicated::Slots;
 
 /// The message of an update that has completed without evidence about its responses.
 const NOT_COMPARED: &str = "the update had too few requests to compare the server errors of its versions";
+/// Maximum time by which `monitored_until` can lie ahead. It allows for a new leader whose clock is behind.
+const MAX_MONITORING_AHEAD_MS: i64 = 60_000;
 
 /// Returns the effective policy: the rollback policy during a rollback, if there is one, and otherwise the
 /// update policy.
@@ -44,6 +48,11 @@ pub(crate) fn policy(service: &wire::Service, spec: &wire::ServiceSpec) -> Updat
         .is_some_and(|status| status.is_rollback || status.is_requested_rollback);
     let rollback_policy = spec.rollback.filter(|_| is_rollback);
     rollback_policy.or(spec.update).unwrap_or_default()
+}
+
+/// Returns whether the leader follows the service's update: it is running, or is monitored after its end.
+pub(super) fn is_active(service: &wire::Service) -> bool {
+    service.update_state() == UpdateState::Updating || service.is_monitored_after_update()
 }
 
 /// Returns whether an update continues after failures.
@@ -124,7 +133,11 @@ pub(super) fn with_origin(
         && GatedFeature::UpdateOrigins.is_enabled(crate::queries::feature_version(state))
     {
         next.is_requested_rollback = before.is_requested_rollback;
-        next.started_at = before.since;
+        next.started_at = if before.monitored_until == 0 {
+            before.since
+        } else {
+            before.started_at
+        };
     }
     next
 }
@@ -153,7 +166,7 @@ pub(super) fn plan_scheduled(
     let due_slots = slots
         .iter()
         .filter(|(_, tasks)| due.should_start(tasks.last().copied()));
-    let is_new = service.update_state() == UpdateState::Updating;
+    let is_new = is_active(service);
     UpdateDecision {
         renew: due_slots.map(|(slot, _)| *slot).collect(),
         status: is_new.then(|| status(UpdateState::Completed, String::new(), now_ms)),
@@ -166,6 +179,7 @@ pub(super) fn plan_scheduled(
 pub(super) fn plan(
     service: &wire::Service,
     policy: &UpdatePolicy,
+    pace: &UpdatePace,
     replicas: u32,
     progress: &UpdateProgress,
     monitor: MonitorStatus<'_>,
@@ -173,7 +187,7 @@ pub(super) fn plan(
 ) -> UpdateDecision {
     let mut update = UpdateDecision::default();
     let (mut failures, mut stopped, mut moving) = (Vec::new(), Vec::new(), Vec::new());
-    let mut in_progress = 0;
+    let (mut in_progress, mut has_unproved) = (0, false);
     let mut wakes = Vec::new();
     let mut pauses_until = None;
     for (slot, phase) in progress.open_slots() {
@@ -182,11 +196,13 @@ pub(super) fn plan(
             SlotPhase::Stopped => stopped.push(slot),
             SlotPhase::Moving => moving.push(slot),
             SlotPhase::Replacing => in_progress += 1,
-            SlotPhase::Monitored { settled_at, .. } if *settled_at > monitor.passed_until => {
-                wakes.extend(Some(*settled_at).filter(|at| *at > now_ms)); // or else the next check ends the wait
-                in_progress += 1;
+            SlotPhase::Monitored { ready_at, proved_at } => {
+                // A deadline that has passed waits for the next check of the responses.
+                wakes.extend([*ready_at, *proved_at].into_iter().find(|at| *at > now_ms));
+                in_progress += usize::from(*ready_at > monitor.passed_until);
+                has_unproved = true;
             }
-            SlotPhase::Monitored { next_at, .. } => {
+            SlotPhase::Proved { next_at } => {
                 pauses_until = pauses_until.max(Some(*next_at).filter(|at| *at > now_ms));
             }
             SlotPhase::Queued | SlotPhase::Done => {}
@@ -203,16 +219,20 @@ pub(super) fn plan(
     if let Some(reason) = failed_replica.or(monitor.failure) {
         return after_failure(reason.to_owned(), policy, &before, now_ms);
     }
+    if before.monitored_until != 0 {
+        return keep_monitoring(before, now_ms);
+    }
     let mut outdated = stopped
         .into_iter()
         .chain(moving)
         .chain(progress.queued_slots())
         .peekable();
     let has_outdated = outdated.peek().is_some();
-    if in_progress == 0 && !has_outdated {
-        update.status = Some(match before.is_rollback {
+    if in_progress == 0 && !has_unproved && !has_outdated {
+        let ended = update.status.insert(match before.is_rollback {
             true => wire::UpdateStatus {
                 is_rollback: true,
+                has_failed_late: before.has_failed_late,
                 ..status(UpdateState::RolledBack, before.message, now_ms)
             },
             false if monitor.lacks_requests => {
@@ -220,14 +240,35 @@ pub(super) fn plan(
             }
             false => status(UpdateState::Completed, String::new(), now_ms),
         });
+        if pace.is_health_conclusive && !continues_on_failure(policy) {
+            ended.monitored_until = now_ms.saturating_add(millis(policy.monitor_period()));
+        }
     }
     let pauses_until = pauses_until.filter(|_| has_outdated);
     update.wake_at_ms = wakes.into_iter().chain(pauses_until).min();
     if pauses_until.is_none() {
-        let free = parallelism(policy).saturating_sub(in_progress);
+        let free = pace
+            .batch_size(replicas, progress.proved_count())
+            .saturating_sub(in_progress);
         update.renew = outdated.take(free).collect();
     }
     update
+}
+
+/// Waits for the end of the monitor period that follows an update, and then makes its result final.
+fn keep_monitoring(mut ended: wire::UpdateStatus, now_ms: i64) -> UpdateDecision {
+    let until = std::mem::take(&mut ended.monitored_until);
+    let remains = is_still_monitored(until, now_ms);
+    UpdateDecision {
+        wake_at_ms: remains.then_some(until),
+        status: (!remains).then_some(ended),
+        ..UpdateDecision::default()
+    }
+}
+
+/// Returns whether the monitoring after a success lasts. An end that is too far away means that the clock was set back.
+pub(super) fn is_still_monitored(until_ms: i64, now_ms: i64) -> bool {
+    (1..=MAX_MONITORING_AHEAD_MS).contains(&until_ms.saturating_sub(now_ms))
 }
 
 /// Rolls the update back or pauses it. A rollback that fails too is paused for a user to investigate.
@@ -246,6 +287,7 @@ fn after_failure(
     };
     let mut status = status(state, message, now_ms);
     status.is_rollback = rolls_back || before.is_rollback;
+    status.has_failed_late = before.monitored_until != 0;
     UpdateDecision {
         status: Some(status),
         roll_back: rolls_back,
@@ -256,10 +298,7 @@ fn after_failure(
 /// Returns the time at which a running task will have stayed up for the update policy's monitor period.
 pub(crate) fn monitor_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64 {
     let since = running.meta.as_ref().map_or(0, |meta| meta.updated_at);
-    since.saturating_add(match policy.monitor_ms {
-        0 => millis(limits::UPDATE_MONITOR),
-        configured => i64::try_from(configured).unwrap_or(i64::MAX),
-    })
+    since.saturating_add(millis(policy.monitor_period()))
 }
 
 /// Returns the time at which the next replica may be replaced: the update delay after the monitor period of
@@ -334,7 +373,7 @@ pub(super) fn status(state: UpdateState, message: String, now_ms: i64) -> wire::
     }
 }
 
-/// Returns the number of tasks to replace concurrently.
+/// Returns the number of tasks to replace concurrently, unless the batches grow.
 pub(crate) fn parallelism(policy: &UpdatePolicy) -> usize {
     match policy.parallelism {
         0 => limits::UPDATE_PARALLELISM as usize,

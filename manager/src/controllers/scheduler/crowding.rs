@@ -59,10 +59,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
 fn is_movable(state: &State, spec: &ServiceSpec) -> bool {
     // A move starts the new task first. Only `start-first` says that two tasks may have the identity or the resources of
     // one slot.
-    let mut texts = spec.environment.iter().chain([&spec.hostname]);
-    let is_exclusive = texts.any(|text| text.contains(".Task.Slot") || text.contains(".Task.Name"))
-        || spec.configs.iter().any(|config| config.template)
-        || !spec.resources.is_empty();
+    let is_exclusive = update::has_slot_identity(spec) || !spec.resources.is_empty();
     let may_overlap = !is_exclusive || spec.update.is_some_and(|policy| policy.start_first);
     may_overlap && can_rebalance(state, spec) && spec.volumes.is_empty() && spec.bind_mounts.is_empty()
 }

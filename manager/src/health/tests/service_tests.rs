@@ -234,6 +234,29 @@ fn service_that_is_not_restarted_is_a_problem_only_if_it_has_failed() {
     }
 }
 
+pub(super) fn with_late_rollback() -> Observation {
+    let mut cluster = Observation::healthy();
+    cluster.service("web", 1, |_| {}).task("web", 1, Running);
+    cluster.edit(&id("web"), |service: &mut Service| {
+        service.update = Some(UpdateStatus {
+            state: UpdateState::RolledBack.into(),
+            since: START_MS,
+            is_rollback: true,
+            has_failed_late: true,
+            ..Default::default()
+        });
+    });
+    cluster
+}
+
+#[test]
+fn rollback_after_a_completed_update_is_reported_for_an_hour() {
+    with_late_rollback()
+        .expect(&[("ServiceRolledBack", Warning)])
+        .wait(HOUR_MS)
+        .expect(&[]);
+}
+
 fn report_message(cluster: &mut Observation, slot: u32, message: &str) {
     let report = wire::TaskObserved {
         task_id: id(&format!("web.{slot}.1")),

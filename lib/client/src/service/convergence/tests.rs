@@ -39,10 +39,7 @@ fn replica(slot: u8, state: TaskState) -> ReplicaProgress {
 fn running(replicas: u32, update: UpdateState) -> ServiceProgress {
     let spec = ServiceSpec {
         replicas,
-        update: Some(UpdatePolicy {
-            monitor_ms: as_millis(MONITOR),
-            ..Default::default()
-        }),
+        update: Some(UpdatePolicy::default()),
         ..Default::default()
     };
     let service = Service {
@@ -70,6 +67,15 @@ fn after(summary: &ServiceProgress, waited: Duration) -> ConvergenceState<'_> {
     let (mut seen, start) = (ServiceWatcher::default(), Instant::now());
     evaluate(summary, &mut seen, start);
     evaluate(summary, &mut seen, start + waited).verdict
+}
+
+#[test]
+fn passed_health_checks_end_the_wait_once_every_replica_has_one() {
+    let mut summary = running(2, UpdateState::Completed);
+    summary.is_health_conclusive = true;
+    assert_eq!(after(&summary, Duration::ZERO), ConvergenceState::Converged);
+    summary.settled = 1;
+    assert_eq!(after(&summary, MONITOR), WAITING);
 }
 
 #[test]

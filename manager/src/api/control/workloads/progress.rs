@@ -20,7 +20,7 @@ use tonic::Status;
 use crate::api::control::list::{redacted, to_list_item};
 use crate::api::control::object::find;
 use crate::controllers::orchestrator::availability::postponing_node;
-use crate::controllers::orchestrator::revision;
+use crate::controllers::orchestrator::{revision, update};
 use crate::health::replica::{CrashLoop, Replica};
 
 /// Maximum time for which a request is held. The caller was authorized when the request arrived.
@@ -130,6 +130,7 @@ pub(crate) fn summarize_replicas(
         counts: counts.into_iter().map(to_count).collect(),
         last_started: last_started.map(|task| describe(task.slot, Some(task))),
         has_surplus: tasks.iter().any(|task| task.is_live() && is_surplus(task)),
+        is_health_conclusive: update::is_health_conclusive(state, service, spec),
         ..progress
     }
 }

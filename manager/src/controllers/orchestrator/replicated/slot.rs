@@ -13,7 +13,6 @@ use super::super::restart::{self, RestartDecision};
 use super::super::{drain, outage, task, update};
 use super::{ReconcilePass, Slots, can_overlap_when_moved};
 use crate::plan::{AtomicChangeSet, written};
-use crate::volumes::anonymous;
 
 impl ReconcilePass<'_> {
     /// Reconciles a slot (replica position) that should have a task. Keeps, stops or replaces the slot's
@@ -492,8 +491,8 @@ fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wir
 /// Returns whether an update starts a new task before it stops the old one. Returns `false` if both tasks
 /// would write to one volume, or if the service is global or has a per-node replica limit.
 pub(crate) fn starts_first(state: &State, spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
-    let mut volumes = spec.volumes.iter();
-    let writes = volumes.any(|mount| !mount.source.is_empty() && !mount.read_only)
-        || !anonymous::mounts(state, spec).is_empty();
-    policy.start_first && !writes && !spec.global && spec.max_replicas_per_node == 0
+    policy.start_first
+        && !update::writes_volume(state, spec)
+        && !spec.global
+        && spec.max_replicas_per_node == 0
 }

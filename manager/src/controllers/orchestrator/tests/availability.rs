@@ -86,7 +86,7 @@ proptest! {
             task.attempt = attempt.into();
         }
         let slot: Vec<&Task> = tasks.iter().collect();
-        let rule = StopRule { state: &cluster.state, policy: UpdatePolicy::default(), now_ms: NOW_MS };
+        let rule = StopRule { state: &cluster.state, policy: UpdatePolicy::default(), checked_version: None, now_ms: NOW_MS };
         let responds = |task: &Task| matches!(task.node_id.first(), Some(1 | 2));
         let deadline_ms = NOW_MS + i64::from(!is_overdue);
         let moved = StopCause::Moved { deadline_ms, is_service_degraded };

@@ -311,6 +311,13 @@ impl TestCluster {
 
     /// Advances each task on a reachable worker by one state. Tasks whose user is "bad" fail.
     pub(super) fn advance_workers(&mut self) {
+        for (task, next) in self.next_reports() {
+            self.observe(&task, next);
+        }
+    }
+
+    /// Returns the tasks that their workers can advance, each with its next state.
+    pub(super) fn next_reports(&self) -> Vec<(wire::Task, TaskState)> {
         let mut reports = Vec::new();
         for task in self.state.tasks().filter(|task| task.is_live()) {
             let Some(node) = task.node_id.first().filter(|node| self.reachable.contains(node)) else {
@@ -330,9 +337,7 @@ impl TestCluster {
             };
             reports.push((task.clone(), next));
         }
-        for (task, next) in reports {
-            self.observe(&task, next);
-        }
+        reports
     }
 
     /// Runs the leader and the workers for `rounds` rounds. Advances the clock by a second after each round

@@ -37,7 +37,11 @@ fn each_run_of_a_job_completes_all_slots_within_its_concurrency_limit() {
 #[test]
 fn rolling_update_monitors_each_new_replica_before_replacing_the_next() {
     let mut cluster = running(3, 3);
-    cluster.revise(TestCluster::spec(3, "better"));
+    let policy = UpdatePolicy {
+        parallelism: 1,
+        ..Default::default()
+    };
+    cluster.revise(spec_with_policy(3, "better", policy));
     for replaced in 1..=3 {
         cluster.run(1); // the new task's node unpacks the image
         let stopping: Vec<_> = cluster
@@ -175,6 +179,7 @@ fn spec_with_policy(replicas: u32, user: &str, policy: UpdatePolicy) -> wire::Se
 fn start_first_update_stops_the_old_task_only_after_monitoring_the_new_one() {
     let mut cluster = running(3, 2);
     let policy = UpdatePolicy {
+        parallelism: 1,
         start_first: true,
         ..Default::default()
     };

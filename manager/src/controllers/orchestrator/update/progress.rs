@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::object::rollback_target;
-use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task, TaskState, UpdatePolicy};
+use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task, TaskState};
 
 use super::super::restart::{self, RestartDecision};
 use super::super::{revision, task};
-use super::{delay_deadline, describe, has_failed, monitor_deadline, monitors_responses};
+use super::{UpdatePace, describe, has_failed, monitors_responses};
 
 /// The phase of a slot (replica position) in its service's rolling update.
 #[derive(Debug, PartialEq)]
@@ -23,17 +23,17 @@ pub(super) enum SlotPhase {
     Queued,
     /// The slot waits for a task to stop or to start.
     Replacing,
-    /// The new task runs. Its monitor period ends at `settled_at`, and the update delay at `next_at`.
-    Monitored {
-        settled_at: i64,
-        next_at: i64,
-    },
+    /// The new task runs, and has not proved its version yet.
+    Monitored { ready_at: i64, proved_at: i64 },
+    /// The new task has proved its version. The update delay ends at `next_at`.
+    Proved { next_at: i64 },
     /// A task of the latest spec has failed for this reason.
     Failed(String),
+    /// The new task has ended, and is not restarted.
     Done,
 }
 
-/// The phases of a service's slots. Slots that are done take no memory.
+/// The phases of a service's slots.
 #[derive(Debug)]
 pub(crate) struct UpdateProgress {
     latest_version: u64,
@@ -42,6 +42,7 @@ pub(crate) struct UpdateProgress {
     /// If the update monitors responses: the version that it replaces, and when it began.
     origin: Option<(u64, i64)>,
     queued: BTreeSet<u32>,
+    proved: BTreeSet<u32>,
     /// The slots that are not queued, and that affect the update or may have a deadline.
     open: BTreeMap<u32, SlotPhase>,
 }
@@ -57,6 +58,7 @@ impl UpdateProgress {
                 .zip(service.update.as_ref())
                 .map(|(version, update)| (version.number, update.since)),
             queued: BTreeSet::new(),
+            proved: BTreeSet::new(),
             open: BTreeMap::new(),
         }
     }
@@ -68,12 +70,19 @@ impl UpdateProgress {
         slot: u32,
         tasks: &[&Task],
         spec: &ServiceSpec,
-        policy: &UpdatePolicy,
+        pace: &UpdatePace,
         passed_until: i64,
     ) {
         self.queued.remove(&slot);
         self.open.remove(&slot);
-        match self.phase_of(tasks, spec, policy, passed_until) {
+        self.proved.remove(&slot);
+        match self.phase_of(tasks, spec, pace, passed_until) {
+            SlotPhase::Proved { next_at } => {
+                self.proved.insert(slot);
+                if next_at > passed_until || has_predecessor(tasks) {
+                    self.open.insert(slot, SlotPhase::Proved { next_at });
+                }
+            }
             SlotPhase::Queued => drop(self.queued.insert(slot)),
             SlotPhase::Done if !has_predecessor(tasks) => {}
             phase => drop(self.open.insert(slot, phase)),
@@ -87,6 +96,10 @@ impl UpdateProgress {
 
     pub(super) fn open_slots(&self) -> impl Iterator<Item = (u32, &SlotPhase)> {
         self.open.iter().map(|(slot, phase)| (*slot, phase))
+    }
+
+    pub(super) fn proved_count(&self) -> usize {
+        self.proved.len()
     }
 
     pub(super) fn queued_slots(&self) -> impl Iterator<Item = u32> {
@@ -108,7 +121,7 @@ impl UpdateProgress {
         &self,
         tasks: &[&Task],
         spec: &ServiceSpec,
-        policy: &UpdatePolicy,
+        pace: &UpdatePace,
         passed_until: i64,
     ) -> SlotPhase {
         let Some(latest_task) = tasks.last() else {
@@ -119,26 +132,27 @@ impl UpdateProgress {
             return SlotPhase::Failed(format!("replica {} {}", failed.slot, describe(failed)));
         }
         let is_latest = latest_task.spec_version == self.latest_version;
-        if is_latest && has_predecessor(tasks) {
-            return SlotPhase::Replacing;
-        }
+        let is_taking_over = is_latest && has_predecessor(tasks);
         let is_stopping = latest_task.desired() >= DesiredState::Shutdown;
         let is_running = !is_stopping && latest_task.state() == TaskState::Running;
         // After a rollback, tasks that were never replaced are up to date again.
         if is_running && self.up_to_date.contains(&latest_task.spec_version) {
-            let shift_ms = self.uptime_before_retry_ms(latest_task);
-            let (settled_at, next_at) = (
-                monitor_deadline(latest_task, policy).saturating_add(shift_ms),
-                delay_deadline(latest_task, policy).saturating_add(shift_ms),
-            );
-            return if next_at > passed_until {
-                SlotPhase::Monitored { settled_at, next_at }
+            let written_at = latest_task.meta.as_ref().map_or(0, |meta| meta.updated_at);
+            let since = written_at.saturating_add(self.uptime_before_retry_ms(latest_task));
+            let ready_at = since.saturating_add(pace.ready_after_ms);
+            let proved_at = since.saturating_add(pace.proved_after_ms);
+            let next_at = proved_at.saturating_add(pace.delay_ms);
+            return if proved_at > passed_until {
+                SlotPhase::Monitored { ready_at, proved_at }
+            } else if is_taking_over {
+                SlotPhase::Replacing
             } else {
-                SlotPhase::Done
+                SlotPhase::Proved { next_at }
             };
         }
         if is_latest {
             let is_final = !is_stopping
+                && !is_taking_over
                 && !latest_task.is_live()
                 && restart::decide(latest_task, spec) == RestartDecision::Nothing;
             if is_final {

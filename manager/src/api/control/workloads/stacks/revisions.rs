@@ -19,7 +19,7 @@ use crate::api::control::object::current_spec;
 use crate::api::control::workloads::node_requirements::with_replicas;
 use crate::api::control::workloads::services::mark_rollback;
 use crate::controllers::orchestrator::can_overlap_when_moved;
-use crate::controllers::orchestrator::deployment::with_deferred_settings;
+use crate::controllers::orchestrator::deployment::{end_monitoring, with_deferred_settings};
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
 use crate::health::replica::Replica;
 use crate::images::{ImageRegistry, parse_digest};
@@ -269,8 +269,9 @@ fn keep_replica_count(service: &mut Service, scaled: &ServiceSpec) {
     }
 }
 
-/// Ends the service's open revision, if it has one.
+/// Ends the service's open or monitored revision, if it has one.
 fn supersede(service: &mut Service) {
+    end_monitoring(service);
     let last = service.revisions.last_mut();
     if let Some(last) = last.filter(|last| last.state() == RevisionState::Unspecified) {
         last.set_state(RevisionState::Superseded);

@@ -4,9 +4,9 @@ use bulkhead_proto::Code;
 use bulkhead_proto::backup::{BackupSettings, HOUR_MS, job_specs};
 use bulkhead_proto::wire::change::Change;
 use bulkhead_proto::wire::{
-    Cluster, Dependency, DependencyState, DeployStackRequest, DesiredState, PublishedPort, RestartCondition,
-    RestartPolicy, RevisionState, Service, ServiceSpec, Task, TaskState, TaskStatus, UpdateServiceRequest,
-    VolumeMount,
+    Cluster, Dependency, DependencyState, DeployStackRequest, DesiredState, HealthCheck, PublishedPort,
+    RestartCondition, RestartPolicy, RevisionState, Service, ServiceSpec, Task, TaskState, TaskStatus,
+    UpdateServiceRequest, UpdateState, UpdateStatus, VolumeMount,
 };
 use bulkhead_raft::state::{State, create, current_spec, replace};
 
@@ -517,4 +517,96 @@ fn held_service_cannot_give_up_a_port_in_the_deployment_of_a_migration() {
     let status = deploy(&state, &pruning(6)).expect_err("the old tasks would lose the port");
     assert_error(&status, Code::Invalid, "waits for shop_migrate", "two steps");
     deploy(&state, &stack(6, "web:1")).expect("the service has nothing to wait for");
+}
+
+/// Returns a stack whose services have health checks. They have no replicas, so only their updates decide.
+fn checked_stack(id: u8, names: &[&str], image_name: &str) -> DeployStackRequest {
+    let checked = |name: &&str| ServiceSpec {
+        replicas: 0,
+        image_name: image_name.into(),
+        health: Some(HealthCheck {
+            tcp_port: 80,
+            ..Default::default()
+        }),
+        ..spec(name, &[])
+    };
+    request(id, names.iter().map(checked).collect())
+}
+
+fn end_update(state: &mut State, name: &str, result: UpdateState, monitored_until: i64) {
+    let mut ended = service(state, name).clone();
+    ended.update = Some(UpdateStatus {
+        state: result.into(),
+        monitored_until,
+        ..Default::default()
+    });
+    testing::commit(state, vec![replace(ended)]);
+}
+
+#[test]
+fn failure_after_the_success_rolls_back_the_whole_stack_until_the_revision_is_final() {
+    let names = ["shop_app", "shop_db"];
+    for (now_ms, is_changed_by_user, result, image_id) in [
+        (5_008, false, RevisionState::RolledBack, 1),
+        (5_009, false, RevisionState::Succeeded, 2),
+        (9, true, RevisionState::Succeeded, 2),
+    ] {
+        let mut state = state([image(1, "web:1"), image(2, "web:2")]);
+        for (id, image_name) in [(5, "web:1"), (6, "web:2")] {
+            commit(&mut state, &checked_stack(id, &["app", "db"], image_name));
+            for name in names {
+                end_update(&mut state, name, UpdateState::Completed, 0);
+            }
+            lead(&mut state);
+        }
+        assert_eq!(results(&state, "shop_db"), [RevisionState::Succeeded; 2]);
+        for step in deployment::plan(&state, &ControllerPlan::default(), now_ms).steps {
+            testing::commit(&mut state, step.changes);
+        }
+        if is_changed_by_user {
+            let plan = update(&state, "shop_db", |db| db.force_update = 1).expect("the deployment has ended");
+            apply_plan(&mut state, &[9; 16], plan);
+        }
+        end_update(&mut state, "shop_app", UpdateState::Paused, 0);
+        // The leader fails after its first transaction.
+        for step in deployment::plan(&state, &ControllerPlan::default(), 9)
+            .steps
+            .into_iter()
+            .take(1)
+        {
+            testing::commit(&mut state, step.changes);
+        }
+        lead(&mut state);
+        for name in names {
+            let stored = service(&state, name);
+            assert_eq!(results(&state, name), [RevisionState::Succeeded, result]);
+            assert_eq!(current_spec(stored).expect("a spec").image_id[0], image_id);
+            assert!(
+                stored
+                    .revisions
+                    .iter()
+                    .all(|part| part.previous.is_none() && part.monitored_until == 0)
+            );
+        }
+    }
+}
+
+#[test]
+fn nothing_is_pruned_while_an_update_is_monitored() {
+    let mut state = state([image(1, "web:1"), image(2, "web:2")]);
+    commit(&mut state, &checked_stack(5, &["app", "db"], "web:1"));
+    lead(&mut state);
+    commit(
+        &mut state,
+        &DeployStackRequest {
+            prune: true,
+            ..checked_stack(6, &["app"], "web:2")
+        },
+    );
+    for (monitored_until, is_removed) in [(5_000, false), (0, true)] {
+        end_update(&mut state, "shop_app", UpdateState::Completed, monitored_until);
+        lead(&mut state);
+        lead(&mut state);
+        assert_eq!(service(&state, "shop_db").removing, is_removed);
+    }
 }

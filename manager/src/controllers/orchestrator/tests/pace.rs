@@ -1,0 +1,179 @@
+//! Tests of the pace of updates, and of the monitoring that follows them.
+
+use std::collections::BTreeSet;
+
+use bulkhead_proto::wire::{
+    Cluster, FailureAction, HealthCheck, ServiceSpec, Task, TaskState, UpdatePolicy, UpdateState,
+};
+use proptest::prelude::*;
+
+use super::cluster::{TestCluster, update_state};
+use crate::controllers::leader::WorkQueue;
+
+const MONITOR_MS: i64 = 5_000;
+
+fn new_spec(replicas: u32, has_check: bool, policy: UpdatePolicy) -> ServiceSpec {
+    ServiceSpec {
+        health: has_check.then(|| HealthCheck {
+            tcp_port: 80,
+            ..Default::default()
+        }),
+        update: Some(policy),
+        ..TestCluster::spec(replicas, "new")
+    }
+}
+
+fn updating(feature_version: u32, spec: ServiceSpec) -> TestCluster {
+    let mut cluster = TestCluster::with_service(3, TestCluster::spec(spec.replicas, "old"));
+    cluster.commit(|step| {
+        step.create(Cluster {
+            id: vec![0xC1; 16],
+            root_certificate: b"a root".to_vec(),
+            feature_version,
+            ..Default::default()
+        });
+    });
+    cluster.run(10);
+    cluster.requires_successors = true;
+    cluster.revise(spec);
+    cluster
+}
+
+fn count_slots(cluster: &TestCluster, has: impl Fn(&Task) -> bool) -> usize {
+    let tasks = cluster.state.tasks().filter(|task| has(task));
+    BTreeSet::from_iter(tasks.map(|task| task.slot)).len()
+}
+
+/// Completes the update with workers that take no time. Returns the size of each batch, and the time spent waiting.
+fn complete(cluster: &mut TestCluster) -> (Vec<usize>, i64) {
+    let (mut batches, started_at) = (Vec::new(), cluster.now_ms);
+    for _ in 0..500 {
+        cluster.settle();
+        let begun = count_slots(cluster, |task| task.spec_version == 2) - batches.iter().sum::<usize>();
+        batches.extend((begun > 0).then_some(begun));
+        if update_state(cluster) == Some(UpdateState::Completed) {
+            return (batches, cluster.now_ms - started_at);
+        }
+        let before = cluster.state.index();
+        cluster.advance_workers();
+        if cluster.state.index() == before {
+            cluster.now_ms = cluster.queue.next_at_ms();
+        }
+    }
+    panic!("the update does not complete: {:?}", cluster.tasks());
+}
+
+#[test]
+fn default_batches_grow_and_wait_only_without_a_health_check() {
+    for start_first in [false, true] {
+        let policy = UpdatePolicy {
+            start_first,
+            ..Default::default()
+        };
+        for (feature_version, replicas, has_check, expected) in [
+            (2, 3, true, (vec![1, 1, 1], 0)),
+            (2, 18, true, (vec![1, 4, 6, 6, 1], 0)),
+            (2, 1, false, (vec![1], MONITOR_MS)),
+            (2, 2, false, (vec![1, 1], 9_000)),
+            (2, 3, false, (vec![1, 1, 1], 9_000)),
+            (1, 3, true, (vec![1, 1, 1], 9_000)),
+        ] {
+            let mut cluster = updating(feature_version, new_spec(replicas, has_check, policy));
+            assert_eq!(complete(&mut cluster), expected, "{has_check} {policy:?}");
+        }
+    }
+}
+
+#[test]
+fn replicas_with_an_identity_are_replaced_one_at_a_time() {
+    for (has_check, waited_ms) in [(true, 0), (false, 6 * MONITOR_MS)] {
+        let mut spec = new_spec(6, has_check, UpdatePolicy::default());
+        spec.hostname = "db{{.Task.Slot}}".into();
+        assert_eq!(complete(&mut updating(2, spec)), (vec![1; 6], waited_ms));
+    }
+}
+
+#[test]
+fn any_leader_applies_the_failure_action_to_a_crash_in_the_rest_of_the_monitor_period() {
+    for (action, after_ms, expected) in [
+        (FailureAction::Unspecified, MONITOR_MS - 1, UpdateState::Paused),
+        (FailureAction::Rollback, MONITOR_MS - 1, UpdateState::RolledBack),
+        (FailureAction::Rollback, MONITOR_MS, UpdateState::Completed),
+        (FailureAction::Continue, 0, UpdateState::Completed),
+    ] {
+        for has_new_leader in [false, true] {
+            let policy = UpdatePolicy {
+                failure_action: action.into(),
+                ..Default::default()
+            };
+            let mut cluster = updating(2, new_spec(2, true, policy));
+            complete(&mut cluster);
+            cluster.now_ms += after_ms;
+            cluster.settle();
+            if has_new_leader {
+                cluster.queue = WorkQueue::default();
+            }
+            cluster.observe(&cluster.latest_task(2), TaskState::Failed);
+            cluster.run(40);
+            let status = cluster
+                .service()
+                .and_then(|service| service.update)
+                .expect("a status");
+            assert_eq!(
+                (status.state(), status.has_failed_late, status.monitored_until),
+                (expected, expected != UpdateState::Completed, 0)
+            );
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn configured_pace_is_obeyed_exactly(
+        replicas in 1u32..8,
+        (parallelism, monitor_ms, delay_ms) in (0u32..4, 0u64..3, 0u64..3),
+        (has_check, start_first) in any::<(bool, bool)>(),
+    ) {
+        prop_assume!((parallelism, monitor_ms, delay_ms) != (0, 0, 0));
+        let policy = UpdatePolicy { parallelism, monitor_ms, delay_ms, start_first, ..Default::default() };
+        let (batches, waited_ms) = complete(&mut updating(2, new_spec(replicas, has_check, policy)));
+        let slots = Vec::from_iter(0..replicas);
+        let expected = Vec::from_iter(slots.chunks(parallelism.max(1) as usize).map(<[u32]>::len));
+        let count = expected.len() as u64;
+        let each_ms = if monitor_ms == 0 && !has_check { MONITOR_MS.unsigned_abs() } else { monitor_ms };
+        prop_assert_eq!(batches, expected);
+        prop_assert_eq!(waited_ms.unsigned_abs(), count * each_ms + (count - 1) * delay_ms);
+    }
+
+    #[test]
+    fn default_update_keeps_two_thirds_serving_and_gives_an_unhealthy_version_one_replica(
+        replicas in 2u32..10,
+        (is_healthy, start_first) in any::<(bool, bool)>(),
+        events in proptest::collection::vec((0u8..8, any::<prop::sample::Index>()), 20..80),
+    ) {
+        let policy = UpdatePolicy { start_first, ..Default::default() };
+        let mut cluster = updating(2, new_spec(replicas, true, policy));
+        let replicas = replicas as usize;
+        for (event, pick) in events {
+            let reports = cluster.next_reports();
+            match event {
+                0 => cluster.queue = WorkQueue::default(),
+                1 => cluster.now_ms += MONITOR_MS,
+                _ if reports.is_empty() => {}
+                _ => {
+                    let (task, next) = pick.get(&reports);
+                    let fails = !is_healthy && task.spec_version == 2 && *next == TaskState::Running;
+                    cluster.observe(task, if fails { TaskState::Failed } else { *next });
+                }
+            }
+            cluster.settle();
+            let tolerated = if start_first { 0 } else { (replicas / 3).max(1) };
+            prop_assert!(count_slots(&cluster, Task::is_serving) + tolerated >= replicas);
+            let passed = count_slots(&cluster, |task| task.spec_version == 2 && task.is_serving());
+            prop_assert!(passed > 0 || count_slots(&cluster, |task| task.spec_version == 2) == 1);
+            prop_assert!(passed == replicas || update_state(&cluster) != Some(UpdateState::Completed));
+        }
+    }
+}
