@@ -73,7 +73,7 @@ pub enum InvariantRule {
     /// on that worker.
     TasksSurviveOutages,
     /// An update, a drain or an outage stops a serving task only if its replacement is ready to start. A drain also
-    /// waits while another replica is unavailable.
+    /// waits while another replica is unavailable, and an update until its first replica runs.
     ServingTasksHandOver,
     /// No manager, even a partitioned one, serves a client whose key was revoked.
     RevokedClientsDenied,

@@ -48,6 +48,15 @@ pub(super) fn check(older: &State, state: &State, record: &SimRecorder) {
             let why = format!("attempt {} of slot {} was stopped {why}", task.attempt, task.slot);
             record.violation(InvariantRule::ServingTasksHandOver, why);
         }
+        if let Some((None, Some(task))) = change.of::<Task>()
+            && let Some(first) = unproved_first_replica(state, task)
+        {
+            let why = format!(
+                "an update began to replace slot {} before its version ran in slot {}",
+                task.slot, first.slot
+            );
+            record.violation(InvariantRule::ServingTasksHandOver, why);
+        }
         if let Some((old, Some(node))) = change.of::<Node>()
             && has_cert_from_retired_root((older, old), (state, node))
         {
@@ -88,6 +97,31 @@ fn other_task_in_slot<'a>(state: &'a State, task: &Task) -> Option<&'a Task> {
             && other.attempt < task.attempt
             && other.is_live()
             && !other.node_id.is_empty()
+    })
+}
+
+/// Returns the task for which an update had to wait, if the new `task` replaces a serving one although its version has never run.
+fn unproved_first_replica<'a>(state: &'a State, task: &Task) -> Option<&'a Task> {
+    let created = |task: &Task| task.meta.as_ref().map_or(0, |meta| meta.created_index);
+    let service = state.by_id::<Service>(&task.service_id)?;
+    let (new, old): (Vec<&Task>, Vec<&Task>) = state
+        .users_of::<Task>(service)
+        .partition(|other| other.spec_version == task.spec_version);
+    let is_update = service.versions.last()?.number == task.spec_version
+        && old
+            .iter()
+            .any(|other| other.slot == task.slot && other.is_serving())
+        && new
+            .iter()
+            .all(|other| other.slot != task.slot || other.id == task.id);
+    if !is_update || new.iter().any(|other| other.state() >= TaskState::Running) {
+        return None;
+    }
+    // A change of the service in between may have added or removed that slot.
+    new.into_iter().find(|other| {
+        other.slot != task.slot
+            && other.desired() < DesiredState::Shutdown
+            && (service.version()..=created(task)).contains(&created(other))
     })
 }
 
