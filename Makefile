@@ -45,7 +45,8 @@ test-full: setup
 
 # Benchmarks a real cluster side by side with its peers. ONLY=write,kill selects parts, and QUICK=1 uses few repetitions.
 # FORMAT=json prints the JSON results, which are always saved, together with their chart. DIRECTORY is a directory on the disk to
-# measure. BASELINE is the JSON of an earlier run; the target fails if a result has regressed since then.
+# measure. COMPOSE is the command of Compose v2, if that is not `docker compose`.
+# BASELINE is the JSON of an earlier run; the target fails if a result has regressed since then.
 BENCH := $(TARGET_DIR)/$(HOST)/release/bulkhead-bench
 bench: setup
 	@bash tools/scripts/setup.sh bench

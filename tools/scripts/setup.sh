@@ -184,7 +184,7 @@ if [ "${1:-}" = dashboard ]; then
 fi
 if [ "${1:-}" = bench ] && [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then # the benchmarks skip a missing tool
     PATH=$PATH:/usr/sbin:/sbin
-    for tool in iperf3:iperf3 wrk:wrk h2load:nghttp2-client crun:crun ip:iproute2; do
+    for tool in iperf3:iperf3 wrk:wrk h2load:nghttp2-client crun:crun ip:iproute2 busybox:busybox-static redis-benchmark:redis-tools; do
         command -v "${tool%:*}" >/dev/null || missing+=("${tool#*:}")
     done
     for server in haproxy caddy; do

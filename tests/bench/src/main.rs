@@ -7,11 +7,13 @@
 
 mod etcd;
 mod floor;
+mod image_archive;
 mod load;
 mod measurement;
 mod outage;
 mod parts;
 mod peer;
+mod random;
 mod report;
 mod samples;
 mod saved_run;
@@ -60,11 +62,19 @@ struct BenchArgs {
     /// First three octets of the nodes' loopback addresses; etcd and a second cluster use the next subnet
     #[arg(long, value_name = "A.B.C", default_value = "127.83.0")]
     subnet: String,
+    /// Command of Docker Compose v2 or newer
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        env = "COMPOSE",
+        default_value = "docker compose"
+    )]
+    compose: String,
     /// Compare the results with a run that --out saved, and fail if one is more than 1.25 times as bad
     #[arg(long, value_name = "FILE")]
     baseline: Option<PathBuf>,
     /// Print the SVG chart of a run that --out saved, instead of running benchmarks. It shows only results with a peer
-    #[arg(long, value_name = "FILE", exclusive = true)]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["only", "out", "baseline"])]
     chart: Option<PathBuf>,
 }
 
@@ -129,6 +139,7 @@ async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
         bin_dir: arguments.bin.map_or_else(executable_dir, Ok)?,
         directory: arguments.directory.unwrap_or_else(std::env::temp_dir),
         subnet: arguments.subnet,
+        compose: arguments.compose,
         quick: arguments.quick,
     });
     let mut report = BenchmarkReport::new(system::machine(bench.directory()));

@@ -3,6 +3,7 @@
 
 mod calls;
 mod churn;
+mod compose;
 mod connections;
 mod crash_loop;
 mod dashboard;
@@ -13,6 +14,7 @@ mod hand_over;
 mod idle;
 mod image;
 mod ingress;
+mod layer;
 mod log_store;
 mod probe_task;
 mod proxy;
@@ -49,6 +51,10 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// A benchmark. The variants are in table order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum BenchmarkKind {
+    /// Deployments and traffic of one Compose file, compared with Docker Compose
+    Compose,
+    /// The bytes on each link when a 1 MiB layer of a 500 MiB image changes
+    Layer,
     /// The startup time of a cluster with 3 managers and 2 workers
     Up,
     /// The CPU and memory use of idle daemons
@@ -141,6 +147,7 @@ pub(crate) struct BenchOptions {
     pub(crate) bin_dir: PathBuf,
     pub(crate) directory: PathBuf,
     pub(crate) subnet: String,
+    pub(crate) compose: String,
     pub(crate) quick: bool,
 }
 
@@ -170,6 +177,8 @@ impl BenchmarkRun {
         eprintln!("bulkhead-bench: measuring: {name}");
         let others = BackgroundLoad::start();
         let rows = match part {
+            BenchmarkKind::Compose => Box::pin(compose::measure(self)).await,
+            BenchmarkKind::Layer => Box::pin(layer::measure(self)).await,
             BenchmarkKind::Up => Box::pin(up::measure(self)).await,
             BenchmarkKind::Idle => Box::pin(idle::measure(self)).await,
             BenchmarkKind::Tasks => Box::pin(tasks::measure(self)).await,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Peer {
+    Compose,
     #[serde(rename = "haproxy")]
     HaProxy,
     Caddy,
@@ -32,7 +33,7 @@ impl Peer {
             Self::EtcdMtls | Self::Etcd => "etcd",
             Self::Crun => "crun",
             Self::Nomad => "nomad",
-            Self::Docker => "docker",
+            Self::Compose | Self::Docker => "docker",
         }
     }
 
@@ -45,6 +46,7 @@ impl Peer {
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Self::Compose => "Docker Compose",
             Self::HaProxy => "HAProxy",
             Self::Caddy => "Caddy",
             Self::Traefik => "Traefik",

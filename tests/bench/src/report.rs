@@ -42,6 +42,16 @@ impl BenchmarkResultRow {
         }
     }
 
+    /// Creates the row for a benchmark that lacks a tool.
+    pub(crate) fn skipped(what: &str, tool: &str) -> Self {
+        Self {
+            what: what.to_owned(),
+            median: "skipped".to_owned(),
+            remark: format!("needs {tool}"),
+            ..Self::default()
+        }
+    }
+
     /// Sets Bulkhead's result.
     pub(crate) fn with_value(mut self, median: f64, unit: MeasurementUnit) -> Self {
         self.median = unit.format(median);
@@ -82,6 +92,9 @@ impl BenchmarkResultRow {
     fn peer_cell(&self, peer: Peer) -> Option<String> {
         let measurement = self.measurement.as_ref()?;
         let theirs = measurement.unit.format((*measurement.peers.get(&peer)?)?);
+        if measurement.unit == MeasurementUnit::Count {
+            return Some(theirs);
+        }
         Some(format!(
             "{theirs} ({:.2} ×)",
             measurement.speed_relative_to(peer)?
@@ -131,10 +144,12 @@ impl BenchmarkReport {
             format_table(&headers, &rows)
         );
         for peer in self.peers(Option::is_none) {
-            text.push_str(&format!(
-                "Skipped {peer}: `{}` is not available.\n",
-                peer.executable()
-            ));
+            let reason = if peer == Peer::Compose {
+                "it needs a running Docker, and Compose v2 as `docker compose` or in COMPOSE".to_owned()
+            } else {
+                format!("`{}` is not available", peer.executable())
+            };
+            text.push_str(&format!("Skipped {peer}: {reason}.\n"));
         }
         text
     }

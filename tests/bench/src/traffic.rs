@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 
-pub(crate) use iperf::{IPERF_PORT, measure_throughput};
+pub(crate) use iperf::{IPERF_PORT, measure_throughput, parse_gigabits};
 pub(crate) use round_trip::{ECHO_PORT, measure_round_trips, start_echo_server, wait_for_echo_server};
 pub(crate) use web::{WEB_PORT, measure_request_rate, response_status, start_web_server};
 

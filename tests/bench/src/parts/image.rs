@@ -1,19 +1,18 @@
 //! The time from an archive (200 MiB, ten layers) to a running task, on one worker and on ten, compared with
 //! `docker load`.
 
-use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use sha2::{Digest as _, Sha256};
 use tokio::process::Command;
 use tokio::time::Instant;
 
 use super::BenchmarkRun;
 use super::work::{TaskChangeStream, remove, service};
+use crate::image_archive::{self, ImageLayer, probe_config};
 use crate::peer::Peer;
 use crate::report::{BenchmarkResultRow, MeasurementUnit};
 use crate::samples::SampleStatistics;
@@ -26,7 +25,7 @@ const FILE_BYTES: usize = 100 << 10;
 const WORKERS: u8 = 10;
 
 /// Measures the time from loading an image archive until a task runs that image. Each round uses a new image,
-/// so that no layer is cached.
+/// so that none of its data is cached.
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     bench.end().await;
     let rounds = bench.times(3, 1);
@@ -39,7 +38,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
             &archive,
             &name,
             &cluster.config().binary("bulkhead-probe")?,
-            round as u64,
+            round,
         )?;
         ours.push(run(&cluster, &archive, &name, 1).await?.as_secs_f64());
         docker.extend(docker_load(&archive, &name).await.map(|took| took.as_secs_f64()));
@@ -124,56 +123,9 @@ async fn docker_load(archive: &Path, name: &str) -> Option<Duration> {
     loaded.then_some(took)
 }
 
-/// Writes an image archive in the format of `docker save`. The image's files contain pseudorandom data that
-/// is generated from the seed and is nearly incompressible.
-fn write(path: &Path, name: &str, probe: &Path, seed: u64) -> anyhow::Result<()> {
-    let mut archive = tar::Builder::new(File::create(path)?);
-    let (mut layers, mut digests) = (Vec::new(), Vec::new());
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    for number in 0..LAYERS {
-        let mut layer = tar::Builder::new(Vec::new());
-        if number == 0 {
-            layer.append_path_with_name(probe, "bin/bulkhead-probe")?;
-        }
-        for file in 0..FILES {
-            let content: Vec<u8> = (0..FILE_BYTES / 8)
-                .flat_map(|_| next(&mut state).to_le_bytes())
-                .collect();
-            append(&mut layer, &format!("srv/{number}/{file}"), &content)?;
-        }
-        let bytes = layer.into_inner()?;
-        digests.push(format!("sha256:{}", hex(&Sha256::digest(&bytes))));
-        layers.push(format!("{number}/layer.tar"));
-        append(&mut archive, &layers[number], &bytes)?;
-    }
-    let config = serde_json::json!({
-        "architecture": match std::env::consts::ARCH { "aarch64" => "arm64", _ => "amd64" },
-        "os": "linux",
-        "config": { "Entrypoint": ["/bin/bulkhead-probe", "serve"], "User": "1000" },
-        "rootfs": { "type": "layers", "diff_ids": digests },
-    });
-    let manifest = serde_json::json!([{ "Config": "config.json", "RepoTags": [name], "Layers": layers }]);
-    append(&mut archive, "config.json", config.to_string().as_bytes())?;
-    append(&mut archive, "manifest.json", manifest.to_string().as_bytes())?;
-    archive.into_inner()?;
-    Ok(())
-}
-
-fn append<W: io::Write>(archive: &mut tar::Builder<W>, path: &str, content: &[u8]) -> io::Result<()> {
-    let mut header = tar::Header::new_gnu();
-    header.set_size(content.len() as u64);
-    header.set_mode(0o644);
-    archive.append_data(&mut header, path, content)
-}
-
-/// Returns the next pseudorandom number (xorshift64).
-fn next(state: &mut u64) -> u64 {
-    *state ^= *state << 13;
-    *state ^= *state >> 7;
-    *state ^= *state << 17;
-    *state
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+/// Writes the archive of an image whose layers of data are unique to `number`.
+fn write(path: &Path, name: &str, probe: &Path, number: usize) -> io::Result<()> {
+    let mut layers = ImageLayer::random(number * LAYERS..(number + 1) * LAYERS, FILES, FILE_BYTES)?;
+    layers.push(ImageLayer::of_probe(probe)?);
+    image_archive::write(path, name, &probe_config(), &layers)
 }

@@ -50,12 +50,10 @@ type RoundResults = BTreeMap<(HttpVersion, Frontend), Vec<RoundResult>>;
 
 pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<BenchmarkResultRow>> {
     if find_executable(h2load::EXECUTABLE).is_none() {
-        return Ok(vec![BenchmarkResultRow {
-            what: "HTTPS requests".to_owned(),
-            median: "skipped".to_owned(),
-            remark: "needs h2load".to_owned(),
-            ..BenchmarkResultRow::default()
-        }]);
+        return Ok(vec![BenchmarkResultRow::skipped(
+            "HTTPS requests",
+            h2load::EXECUTABLE,
+        )]);
     }
     let cluster = bench.production_cluster(1, 2).await?;
     let _backend = start_sites(&cluster, &[HOST.to_owned()]).await?;

@@ -136,11 +136,7 @@ fn to_rows(ours: &ProxySamples, haproxy: Option<&ProxySamples>) -> Vec<Benchmark
             ..BenchmarkResultRow::default()
         };
         let Some(ours) = ours else {
-            return BenchmarkResultRow {
-                median: "skipped".to_owned(),
-                remark: "needs iperf3 and wrk".to_owned(),
-                ..row
-            };
+            return BenchmarkResultRow::skipped(what, "iperf3 and wrk");
         };
         row.with_summary(&ours, unit)
             .with_peer(Peer::HaProxy, theirs.map(|theirs| theirs.p50))

@@ -43,7 +43,8 @@ pub(crate) async fn measure_throughput(iperf: &Path, path: &NetworkPath) -> anyh
         .context("iperf3 did not finish")?
 }
 
-fn parse_gigabits(report: &str) -> Option<f64> {
+/// Returns the received rate in a report of `iperf3 --json`, in Gbit/s.
+pub(crate) fn parse_gigabits(report: &str) -> Option<f64> {
     let report: serde_json::Value = serde_json::from_str(report).ok()?;
     Some(report.pointer("/end/sum_received/bits_per_second")?.as_f64()? / 1e9)
 }
