@@ -46,18 +46,24 @@ test-full: setup
 # Benchmarks a real cluster side by side with its peers. ONLY=write,kill selects parts, and QUICK=1 uses few repetitions.
 # FORMAT=json prints the JSON results, which are always saved, together with their chart. DIRECTORY is a directory on the disk to
 # measure. COMPOSE is the command of Compose v2, if that is not `docker compose`.
-# BASELINE is the JSON of an earlier run; the target fails if a result has regressed since then.
+# BASELINE is a Git revision or a directory of binaries. The runs then alternate with that build, and a regression fails the target.
 BENCH := $(TARGET_DIR)/$(HOST)/release/bulkhead-bench
+BENCH_FLAGS = $(if $(ONLY),--only $(ONLY)) $(if $(QUICK),--quick) $(if $(FORMAT),--format $(FORMAT)) $(if $(DIRECTORY),--dir "$(DIRECTORY)")
 bench: setup
 	@bash tools/scripts/setup.sh bench
 	cargo build --release --locked $(PACKAGES) -p bulkhead-bench --bins
 	$(call link,release,$(BINARIES))
+ifdef BASELINE
+	baseline="$(BASELINE)"; \
+	[ -d "$$baseline" ] || baseline=$$(bash tools/scripts/build-revision.sh release "$$baseline" "$(TARGET_DIR)/baseline" $(PACKAGES) -p bulkhead-bench); \
+	PATH="$$PATH:/usr/sbin" "$(BENCH)" $(BENCH_FLAGS) --baseline "$$baseline"
+else
 	etcd=$$(bash tools/scripts/etcd.sh "$(TARGET_DIR)/etcd"); status=0; \
 	PATH="$$PATH:/usr/sbin$${etcd:+:$$(realpath "$$(dirname "$$etcd")")}" \
-	"$(BENCH)" --bin "$(TARGET_DIR)/release" --out "$(TARGET_DIR)/bench.json" $(if $(ONLY),--only $(ONLY)) $(if $(QUICK),--quick) \
-		$(if $(FORMAT),--format $(FORMAT)) $(if $(DIRECTORY),--dir "$(DIRECTORY)") $(if $(BASELINE),--baseline "$(BASELINE)") || status=$$?; \
+	"$(BENCH)" $(BENCH_FLAGS) --out "$(TARGET_DIR)/bench.json" || status=$$?; \
 	[ ! -f "$(TARGET_DIR)/bench.json" ] || "$(BENCH)" --chart "$(TARGET_DIR)/bench.json" >"$(TARGET_DIR)/bench.svg"; \
 	exit "$$status"
+endif
 
 # Records the API, the data directories and a backup of a new release. See "Releases" in CONTRIBUTING.md. It needs root.
 golden: setup

@@ -3,8 +3,10 @@
 //!
 //! The daemons run as in production, with all security enabled. This process generates the load and uses the
 //! same client stack for both systems. Each figure includes its sample size and the CPU usage of other
-//! processes, because figures from a busy machine should not be quoted. No timing is asserted.
+//! processes, because figures from a busy machine should not be quoted. Only a comparison of two builds
+//! fails because of a timing.
 
+mod comparison;
 mod etcd;
 mod floor;
 mod image_archive;
@@ -29,7 +31,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use parts::{BenchmarkKind, BenchmarkRun};
 use report::BenchmarkReport;
-use saved_run::regressions::RunComparison;
 use saved_run::{SavedRun, chart};
 
 /// The manager's allocator, because `decide` and `log` run the manager's code in this process.
@@ -70,8 +71,8 @@ struct BenchArgs {
         default_value = "docker compose"
     )]
     compose: String,
-    /// Compare the results with a run that --out saved, and fail if one is more than 1.25 times as bad
-    #[arg(long, value_name = "FILE")]
+    /// Alternate with the binaries in this directory instead of with the peers, and fail if a result has regressed
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["format", "out"])]
     baseline: Option<PathBuf>,
     /// Print the SVG chart of a run that --out saved, instead of running benchmarks. It shows only results with a peer
     #[arg(long, value_name = "FILE", conflicts_with_all = ["only", "out", "baseline"])]
@@ -120,11 +121,6 @@ fn start(arguments: BenchArgs) -> anyhow::Result<bool> {
 
 /// Runs the benchmarks. Returns whether all of them completed without a regression.
 async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
-    // The baseline is checked first, because the run takes long.
-    if let (Some(baseline), Some(out)) = (&arguments.baseline, &arguments.out) {
-        SavedRun::ensure_not_overwritten(baseline, out)?;
-    }
-    let baseline = arguments.baseline.as_deref().map(SavedRun::read).transpose()?;
     let executable_dir = || {
         let executable = std::env::current_exe().context("could not find the path of this executable")?;
         Ok::<_, anyhow::Error>(executable.parent().map(PathBuf::from).unwrap_or_default())
@@ -135,13 +131,18 @@ async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
     }
     parts.sort_unstable();
     parts.dedup();
-    let mut bench = BenchmarkRun::new(parts::BenchOptions {
+    let options = parts::BenchOptions {
         bin_dir: arguments.bin.map_or_else(executable_dir, Ok)?,
         directory: arguments.directory.unwrap_or_else(std::env::temp_dir),
         subnet: arguments.subnet,
         compose: arguments.compose,
         quick: arguments.quick,
-    });
+        measures_peers: arguments.baseline.is_none(),
+    };
+    if let Some(baseline) = arguments.baseline {
+        return comparison::compare(&options, &baseline, &parts).await;
+    }
+    let mut bench = BenchmarkRun::new(options);
     let mut report = BenchmarkReport::new(system::machine(bench.directory()));
     let mut complete = true;
     for part in parts {
@@ -158,11 +159,6 @@ async fn run(arguments: BenchArgs) -> anyhow::Result<bool> {
             BenchReportFormat::Json => report.json(),
         }
     );
-    if let Some(baseline) = baseline {
-        let comparison = RunComparison::of(&baseline, &SavedRun::parse(&report.json())?);
-        eprint!("\n{comparison}");
-        complete &= comparison.passed();
-    }
     Ok(complete)
 }
 

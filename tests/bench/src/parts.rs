@@ -31,6 +31,7 @@ mod work;
 mod worker;
 mod write;
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -41,6 +42,7 @@ use clap::ValueEnum;
 use tokio::time::timeout;
 
 use self::failover::LeaderFault;
+use crate::peer::{Peer, find_executable};
 use crate::report::{BenchmarkReport, BenchmarkResultRow};
 use crate::system::BackgroundLoad;
 use bulkhead_harness::{TestCluster, TestClusterConfig, TestNetworkKind};
@@ -114,6 +116,21 @@ impl BenchmarkKind {
         all.filter(|part| ![Self::Endure, Self::CrashLoop].contains(part))
             .collect()
     }
+
+    /// Returns whether the measured code comes with `bulkhead-bench` or its checkout, instead of from the other binaries.
+    pub(crate) fn is_built_in(self) -> bool {
+        [Self::Decide, Self::Log, Self::Start, Self::Trust].contains(&self)
+    }
+}
+
+impl fmt::Display for BenchmarkKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(
+            self.to_possible_value()
+                .expect("no benchmark is hidden")
+                .get_name(),
+        )
+    }
 }
 
 /// Starts `count` simulated workers and waits until each is connected to a manager. Each worker gets one of
@@ -142,13 +159,14 @@ async fn spread_fleet(cluster: &TestCluster, count: usize) -> anyhow::Result<Vec
 }
 
 /// The command-line options.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct BenchOptions {
     pub(crate) bin_dir: PathBuf,
     pub(crate) directory: PathBuf,
     pub(crate) subnet: String,
     pub(crate) compose: String,
     pub(crate) quick: bool,
+    pub(crate) measures_peers: bool,
 }
 
 /// A benchmark run: its options and the current cluster.
@@ -170,13 +188,9 @@ impl BenchmarkRun {
         &self.options.directory
     }
 
-    /// Runs one benchmark. Returns whether it succeeded.
-    pub(crate) async fn measure(&mut self, part: BenchmarkKind, report: &mut BenchmarkReport) -> bool {
-        let name = part.to_possible_value();
-        let name = name.as_ref().map_or("", |value| value.get_name());
-        eprintln!("bulkhead-bench: measuring: {name}");
-        let others = BackgroundLoad::start();
-        let rows = match part {
+    /// Runs one benchmark, and returns its rows.
+    pub(crate) async fn run_part(&mut self, part: BenchmarkKind) -> anyhow::Result<Vec<BenchmarkResultRow>> {
+        match part {
             BenchmarkKind::Compose => Box::pin(compose::measure(self)).await,
             BenchmarkKind::Layer => Box::pin(layer::measure(self)).await,
             BenchmarkKind::Up => Box::pin(up::measure(self)).await,
@@ -204,8 +218,15 @@ impl BenchmarkRun {
             BenchmarkKind::Start => start::measure(self).await,
             BenchmarkKind::Trust => trust::measure(),
             BenchmarkKind::Endure => Box::pin(endure::measure(self)).await,
-        };
-        match rows {
+        }
+    }
+
+    /// Runs one benchmark, and adds its rows or its error to `report`. Returns whether it succeeded.
+    pub(crate) async fn measure(&mut self, part: BenchmarkKind, report: &mut BenchmarkReport) -> bool {
+        let name = part.to_string();
+        eprintln!("bulkhead-bench: measuring: {name}");
+        let others = BackgroundLoad::start();
+        match self.run_part(part).await {
             Ok(rows) => {
                 let percent = others.percent();
                 for mut row in rows {
@@ -248,6 +269,11 @@ impl BenchmarkRun {
             ..self.cluster_config()
         };
         Ok(TestCluster::up(&config, managers, workers).await?.0)
+    }
+
+    /// Returns the path of a peer's executable, unless it is not in `PATH` or this run has no peers.
+    fn find_peer(&self, peer: Peer) -> Option<PathBuf> {
+        find_executable(peer.executable()).filter(|_| self.options.measures_peers)
     }
 
     /// Returns `quick` in quick mode, and `full` otherwise.

@@ -36,11 +36,6 @@ impl Peer {
             Self::Compose | Self::Docker => "docker",
         }
     }
-
-    /// Returns the path of the peer's executable, or `None` if it is not in `PATH`.
-    pub(crate) fn find(self) -> Option<PathBuf> {
-        find_executable(self.executable())
-    }
 }
 
 impl fmt::Display for Peer {

@@ -24,7 +24,7 @@ pub(crate) struct BenchmarkResultRow {
     pub(crate) remark: String,
     /// The CPU usage of unrelated processes during the measurement, in percent.
     pub(crate) others_percent: Option<f64>,
-    /// The median as a number. Only rows that have one are charted and compared with a saved run.
+    /// The median as a number. Only rows that have one are charted and compared between builds.
     pub(crate) measurement: Option<Measurement>,
     /// The raw numbers behind the row.
     pub(crate) figures: serde_json::Value,
@@ -166,7 +166,7 @@ impl BenchmarkReport {
 }
 
 /// Formats a Markdown table whose columns also line up as plain text.
-fn format_table(headers: &[String], rows: &[Vec<String>]) -> String {
+pub(crate) fn format_table(headers: &[String], rows: &[Vec<String>]) -> String {
     let width = |(column, header): (usize, &String)| {
         let cells = rows.iter().map(|row| &row[column]).chain([header]);
         cells.map(|cell| cell.chars().count()).max().unwrap_or(0)

@@ -1,7 +1,6 @@
-//! The JSON file of a benchmark run, from which the chart is drawn and with which later runs are compared.
+//! The JSON file of a benchmark run, from which the chart is drawn.
 
 pub(crate) mod chart;
-pub(crate) mod regressions;
 
 use std::path::Path;
 
@@ -32,17 +31,6 @@ impl SavedRun {
         Self::parse(&json).with_context(|| format!("{} is not a saved benchmark run", path.display()))
     }
 
-    /// Fails if saving a run to `out` would replace `baseline`. The next comparison would then miss a regression.
-    pub(crate) fn ensure_not_overwritten(baseline: &Path, out: &Path) -> anyhow::Result<()> {
-        let [baseline_file, out_file] = [baseline, out].map(|path| path.canonicalize().ok());
-        anyhow::ensure!(
-            out_file.is_none() || out_file != baseline_file,
-            "this run would overwrite its baseline {}; copy the file, and compare with the copy",
-            baseline.display()
-        );
-        Ok(())
-    }
-
     /// Parses the JSON of a run. Fails if the run has no numeric result.
     pub(crate) fn parse(json: &str) -> anyhow::Result<Self> {
         let run: Self = serde_json::from_str(json)?;
@@ -54,7 +42,7 @@ impl SavedRun {
     }
 
     /// Returns the name and result of each row that has a numeric result.
-    fn measurements(&self) -> impl Iterator<Item = (&str, &Measurement)> {
+    pub(crate) fn measurements(&self) -> impl Iterator<Item = (&str, &Measurement)> {
         let rows = self.rows.iter();
         rows.filter_map(|row| Some((row.what.as_str(), row.measurement.as_ref()?)))
     }
@@ -69,20 +57,5 @@ impl SavedRun {
             rows: vec![row],
             ..Self::default()
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn run_that_would_overwrite_its_baseline_is_rejected() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let [baseline, link, other] = ["old", "link", "new"].map(|name| directory.path().join(name));
-        std::fs::write(&baseline, "").expect("a file");
-        std::os::unix::fs::symlink(&baseline, &link).expect("a link");
-        assert!(SavedRun::ensure_not_overwritten(&baseline, &link).is_err());
-        assert!(SavedRun::ensure_not_overwritten(&baseline, &other).is_ok());
     }
 }

@@ -93,7 +93,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let archive = cluster.path().join("image.tar");
     write_image(&archive, &image_name()).await?;
     let bulkhead = ComposeEngine::bulkhead(&cluster, &archive).await?;
-    let docker = match Peer::Compose.find() {
+    let docker = match bench.find_peer(Peer::Compose) {
         Some(_) => ComposeEngine::docker(&bench.options.compose, &archive).await?,
         None => None,
     };

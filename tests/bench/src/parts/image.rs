@@ -41,7 +41,9 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
             round,
         )?;
         ours.push(run(&cluster, &archive, &name, 1).await?.as_secs_f64());
-        docker.extend(docker_load(&archive, &name).await.map(|took| took.as_secs_f64()));
+        if bench.find_peer(Peer::Docker).is_some() {
+            docker.extend(docker_load(&archive, &name).await.map(|took| took.as_secs_f64()));
+        }
     }
     for pid in [
         cluster.managers[0].pid()?,

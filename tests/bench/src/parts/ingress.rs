@@ -60,7 +60,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let crowded = start_second_cluster(bench).await?;
     let hosts = Vec::from_iter((1..=MANY_HOSTS).map(|number| format!("site-{number}.localhost")));
     let _crowded_backend = start_sites(&crowded, &hosts).await?;
-    let peers = PeerProxies::start(bench.directory(), &bench.options.subnet)?;
+    let peers = PeerProxies::start(bench)?;
     let mut frontends = vec![
         (Frontend::Direct, https_address(&cluster, 0)),
         (Frontend::ManyHosts, https_address(&crowded, 0)),

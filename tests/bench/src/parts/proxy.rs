@@ -70,7 +70,7 @@ pub(super) async fn measure(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     let cluster = bench.production_cluster(1, 2).await?;
     let (routes, _servers) = services::start(&cluster).await?;
     let mut systems = vec![(routes, ProxySamples::default())];
-    let _haproxy = match Peer::HaProxy.find() {
+    let _haproxy = match bench.find_peer(Peer::HaProxy) {
         Some(binary) => {
             let (routes, haproxy) = haproxy::start(&binary, bench.directory(), &bench.options.subnet)?;
             systems.push((routes, ProxySamples::default()));

@@ -29,7 +29,9 @@ pub(super) async fn measure(bench: &BenchmarkRun) -> anyhow::Result<Vec<Benchmar
         "the sandbox benchmark requires root"
     );
     let rounds = bench.times(100, 5).to_string();
-    let crun = Peer::Crun.find().map(|path| format!("--crun={}", path.display()));
+    let crun = bench
+        .find_peer(Peer::Crun)
+        .map(|path| format!("--crun={}", path.display()));
     let mut line = vec!["bench", "-q", "-p", "bulkhead-launcher", "--bench", "start"];
     line.extend(["--", &rounds].into_iter().chain(crun.as_deref()));
     let (start, figures) = cargo(&line).await?;

@@ -36,7 +36,7 @@ async fn compare_with_nomad(bench: &mut BenchmarkRun) -> anyhow::Result<Vec<Benc
     cluster.pack_probe(IMAGE).await?;
     run(&cluster, 1).await?;
     let mut nomad = None;
-    if let Some(binary) = Peer::Nomad.find() {
+    if let Some(binary) = bench.find_peer(Peer::Nomad) {
         let agent = NomadAgent::start(&binary, bench.directory(), &cluster.binary("bulkhead-probe")?).await?;
         nomad.insert(agent).time_job(1).await?;
     }

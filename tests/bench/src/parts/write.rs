@@ -217,7 +217,9 @@ async fn start_etcd_clusters(bench: &BenchmarkRun) -> anyhow::Result<Vec<(Peer, 
     let mut subnet = bench.options.subnet.clone();
     let mut clusters = Vec::new();
     for (peer, security) in PEERS {
-        let Some(binary) = peer.find() else { continue };
+        let Some(binary) = bench.find_peer(peer) else {
+            continue;
+        };
         subnet = next_subnet(&subnet)?;
         let etcd = EtcdCluster::start(&binary, &bench.options.directory, &subnet, security).await;
         clusters.push((peer, etcd.with_context(|| format!("could not start {peer}"))?));

@@ -5,7 +5,6 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::Context as _;
@@ -13,6 +12,7 @@ use bulkhead_proto::ingress::HTTPS_PORT;
 use tokio::process::{Child, Command};
 
 use super::HOST;
+use crate::parts::BenchmarkRun;
 use crate::peer::Peer;
 use crate::traffic::{Endpoint, TcpServer, WEB_PORT, start_web_server};
 
@@ -29,18 +29,18 @@ pub(super) struct PeerProxies {
 }
 
 impl PeerProxies {
-    /// Starts the peers on addresses of `subnet` that no node has. They may not be listening yet.
-    pub(super) fn start(parent_dir: &Path, subnet: &str) -> anyhow::Result<Self> {
+    /// Starts the peers on addresses of the run's subnet that no node has. They may not be listening yet.
+    pub(super) fn start(bench: &BenchmarkRun) -> anyhow::Result<Self> {
         let directory = tempfile::Builder::new()
             .prefix("bulkhead-bench-ingress.")
-            .tempdir_in(parent_dir)?;
+            .tempdir_in(bench.directory())?;
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = rcgen::CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;
         fs::write(
             directory.path().join("site.pem"),
             certificate.pem() + &key.serialize_pem(),
         )?;
-        let ip = |host: u8| format!("{subnet}.{host}").parse::<Ipv4Addr>();
+        let ip = |host: u8| format!("{}.{host}", bench.options.subnet).parse::<Ipv4Addr>();
         let backend_ip = ip(210)?;
         let backend = SocketAddr::from((backend_ip, WEB_PORT));
         let mut processes = Vec::new();
@@ -49,7 +49,9 @@ impl PeerProxies {
             traefik(ip(212)?, backend),
             haproxy(ip(213)?, backend),
         ] {
-            let Some(binary) = setup.peer.find() else { continue };
+            let Some(binary) = bench.find_peer(setup.peer) else {
+                continue;
+            };
             fs::write(directory.path().join(setup.file_name), setup.configuration)?;
             let process = Command::new(binary)
                 .args(setup.arguments.split_whitespace())
