@@ -22,7 +22,7 @@ use crate::samples::SampleStatistics;
 use crate::system::cpu_of_tree;
 
 /// The pages to load, besides that of one task.
-const PAGES: [&str; 12] = [
+const PAGES: [&str; 13] = [
     "",
     "topology",
     "nodes",
@@ -32,6 +32,7 @@ const PAGES: [&str; 12] = [
     "services/many-1",
     "tasks",
     "traffic",
+    "ingress",
     "security",
     "machines",
     "events",
