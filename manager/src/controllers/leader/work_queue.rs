@@ -40,8 +40,8 @@ const EXPIRY_SWEEP_INTERVAL_MS: i64 = 60_000;
 pub struct WorkQueue {
     cache: SchedulerCache,
     changes: UnprocessedStateChanges,
-    /// The services that the leader reconciled in its last plan.
-    planned: BTreeSet<ObjectKey>,
+    /// The services that the leader reconciled in its last plan, each with the slots to read again if that plan fails.
+    planned: BTreeMap<ObjectKey, ReplicaSlotsToReconcile>,
     /// The service that was reconciled last. The next pass starts with the service after it, so that a large
     /// service cannot starve the others.
     last: Option<ObjectKey>,
@@ -161,11 +161,14 @@ impl WorkQueue {
                 continue; // the service was deleted
             };
             are_addresses_due = are_addresses_due || addresses::is_waiting(&self.cache, service);
+            let changed_slots = progress.is_some().then(|| dirty.clone());
             let check = self.response_checks.get(&key);
             let mut service_plan =
                 orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, check, time);
             service_plan.append(orchestrator::one_off::plan(&self.cache, service, now_ms));
             service_plan.append(volumes::anonymous::plan_records(state, service));
+            // A pass that keeps the progress of an update depends on no other slots.
+            let retried = changed_slots.filter(|_| progress.is_some());
             self.updates.extend(progress.map(|progress| (key, progress)));
             // The service is planned again when its lease has changed.
             let steps = service_plan.steps.into_iter();
@@ -179,7 +182,8 @@ impl WorkQueue {
                 let known = self.wake_times.entry(key).or_insert(at);
                 *known = at.min(*known);
             }
-            self.planned.insert(key);
+            self.planned
+                .insert(key, retried.unwrap_or_else(ReplicaSlotsToReconcile::all));
             self.last = Some(key);
         }
         self.changes.services.extend(unfinished);
@@ -212,8 +216,9 @@ impl WorkQueue {
 
     /// Queues the work of the last plan again, after some or all of the plan failed to commit.
     pub fn requeue(&mut self) {
-        self.changes
-            .mark_services_dirty(std::mem::take(&mut self.planned));
+        for (service, slots) in std::mem::take(&mut self.planned) {
+            self.changes.services.entry(service).or_default().merge(slots);
+        }
         self.changes.has_new_pending = true;
         self.changes.networks_changed = true;
         self.changes.values_released = true;
@@ -544,11 +549,46 @@ mod tests {
         let mut queue = WorkQueue::new(&state);
         let mut planned = || {
             queue.plan(0);
-            let planned = queue.planned.iter().map(|key| key.id()[0]).collect::<Vec<_>>();
+            let planned = queue.planned.keys().map(|key| key.id()[0]).collect::<Vec<_>>();
             queue.requeue(); // nothing was committed: all of it is still to be done
             planned
         };
         assert_eq!([planned(), planned()], [vec![11], vec![11, 12, 13]]);
+    }
+
+    #[test]
+    fn rejected_step_of_an_update_is_planned_again_from_its_own_slots() {
+        let mut updated = service(3);
+        updated.versions[0].spec.as_mut().expect("a spec").replicas = 2;
+        let key = updated.key().expect("a valid id");
+        let replica = |slot: u8| Task {
+            service_id: updated.id.clone(),
+            slot: slot.into(),
+            desired: DesiredState::Running.into(),
+            ..task(3 + slot)
+        };
+        let mut state = fixture();
+        commit(
+            &mut state,
+            vec![
+                replace(updated.clone()),
+                create(node(4)),
+                create(node(5)),
+                create(replica(1)),
+                create(replica(2)),
+            ],
+        );
+        let mut queue = WorkQueue::new(&state);
+        queue.plan(0);
+        commit(&mut state, vec![delete(&replica(2))]);
+        queue.follow(&state);
+        let rejected = queue.plan(0).steps;
+        queue.requeue();
+        let mut expected = ReplicaSlotsToReconcile::default();
+        expected.add(2);
+        assert_eq!(queue.changes.services[&key], expected);
+        let repeated = queue.plan(0).steps;
+        assert!(!rejected.is_empty() && rejected.iter().all(|step| repeated.contains(step)));
     }
 
     #[test]

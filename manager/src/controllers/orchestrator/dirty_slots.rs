@@ -28,6 +28,14 @@ impl ReplicaSlotsToReconcile {
         }
     }
 
+    /// Marks the slots of `other` too. If it has a range, that marks all slots.
+    pub(crate) fn merge(&mut self, other: Self) {
+        match other.from {
+            Some(_) => *self = Self::all(),
+            None => other.individual().for_each(|slot| self.add(slot)),
+        }
+    }
+
     /// Returns whether every slot of the service needs reconciliation.
     pub(super) fn is_all(&self) -> bool {
         self.from == Some(1)
