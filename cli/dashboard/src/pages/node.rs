@@ -35,7 +35,7 @@ pub(super) fn render(cx: &PageContext<'_>, name: &str) -> Page {
     let body = html! {
         (ui::page_header(&[("Topology", Route::Topology)], name, nodes::badges(cx, &host), "", actions(cx, node)))
         (problem(cx, &host))
-        @if let Some(host_usage) = &host_usage { (usage::charts(host_usage, usage::Scope::Hosts)) }
+        @if let Some(host_usage) = &host_usage { (usage::charts(cx, host_usage, usage::Scope::Hosts)) }
         @if is_worker { (task_list::section(cx, Vec::from_iter(cx.cluster.tasks_of(node)), cx.usage(request).ready())) }
         .columns {
             (ui::card("Properties", properties(cx, &host)))

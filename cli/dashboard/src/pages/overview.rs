@@ -212,7 +212,7 @@ fn total_usage(cx: &PageContext<'_>) -> Markup {
         history: true,
         ..Default::default()
     };
-    usage::charts(&cx.usage(request), usage::Scope::Hosts)
+    usage::charts(cx, &cx.usage(request), usage::Scope::Hosts)
 }
 
 fn managers(cx: &PageContext<'_>) -> Markup {

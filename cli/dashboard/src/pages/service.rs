@@ -109,7 +109,7 @@ fn summary(cx: &PageContext<'_>, health: &ServiceHealth<'_>) -> Markup {
             (ui::notice(Tone::Warning, "The latest update failed and was rolled back", html! { p { (ui::text(&update.message)) } }))
         }
         (ui::card_with("Replicas", rollout, replicas::progress(health)))
-        (usage::charts(&samples, usage::Scope::Tasks))
+        (usage::charts(cx, &samples, usage::Scope::Tasks))
         (task_list::section(cx, Vec::from_iter(cx.cluster.tasks_of(health.service)), samples.ready()))
         (settings::render(cx, health))
     }

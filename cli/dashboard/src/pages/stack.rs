@@ -72,7 +72,7 @@ fn summary(cx: &PageContext<'_>, name: &str, services: &[ServiceHealth<'_>]) -> 
     };
     html! {
         (ui::card("Services", html! { (replicas::service_table(cx, shown)) (pagination) }))
-        (usage::charts(&cx.usage(request), usage::Scope::Tasks))
+        (usage::charts(cx, &cx.usage(request), usage::Scope::Tasks))
     }
 }
 

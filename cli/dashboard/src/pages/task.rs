@@ -39,7 +39,7 @@ pub(super) fn render(cx: &PageContext<'_>, id: &str) -> Page {
             (placement::render(cx, ExplainRequest { task: id.to_owned(), ..Default::default() }))
         }
         @if task.state() == TaskState::Running {
-            (usage::charts(&cx.usage(GetUsageRequest { task: id.to_owned(), history: true, ..Default::default() }), usage::Scope::Tasks))
+            (usage::charts(cx, &cx.usage(GetUsageRequest { task: id.to_owned(), history: true, ..Default::default() }), usage::Scope::Tasks))
         }
         .columns { (ui::card("Properties", properties(cx, task, spec))) (ui::card("Attempts of this replica", attempts(cx, task))) }
         @if !task.node_id.is_empty() { (logs::card(cx, &spec.stack, LogsRequest { task: id.to_owned(), ..Default::default() })) }

@@ -17,6 +17,14 @@ pub(super) enum Scope {
 }
 
 impl Scope {
+    /// Returns whether the history continues. It ends when the last task stops.
+    fn is_measured(self, response: &GetUsageResponse) -> bool {
+        match self {
+            Self::Hosts => !response.nodes.is_empty(),
+            Self::Tasks => !response.tasks.is_empty(),
+        }
+    }
+
     /// Returns the name of the upper bound, and its values for CPU and for memory. A value of 0 means that there is none.
     fn limits(self, response: &GetUsageResponse) -> (&'static str, u64, u64) {
         let (nodes, tasks) = (response.nodes.iter(), response.tasks.iter());
@@ -47,16 +55,20 @@ fn total_limit(mut limits: impl Iterator<Item = u64>) -> u64 {
 }
 
 /// Renders the charts of CPU and memory use, and names the nodes that are missing from them.
-pub(super) fn charts(usage: &Fetched<'_, GetUsageResponse>, scope: Scope) -> Markup {
+pub(super) fn charts(cx: &PageContext<'_>, usage: &Fetched<'_, GetUsageResponse>, scope: Scope) -> Markup {
     let missing = usage.ready().map_or(&[][..], |response| &response.missing);
     let body = ui::fetched(usage, |response| {
         let (limit_name, cpu_limit, memory_limit) = scope.limits(response);
+        // The newest point of a history that continues counts as the present, whatever this machine's clock says.
+        let newest = response.history.last().filter(|_| scope.is_measured(response));
+        let now = newest.map_or(cx.now, |sample| sample.at);
         let chart = |name, unit, limit, value: fn(&Usage) -> u64| {
             let samples = Vec::from_iter(response.history.iter().map(|sample| (sample.at, value(sample))));
             ui::chart(&Chart {
                 name,
                 unit,
                 samples: &samples,
+                now,
                 limit: (limit_name, limit),
             })
         };

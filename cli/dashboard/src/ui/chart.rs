@@ -57,23 +57,31 @@ pub(crate) struct Chart<'a> {
     pub(crate) unit: Unit,
     /// Times in milliseconds since the Unix epoch and their values, oldest first.
     pub(crate) samples: &'a [(i64, u64)],
+    /// The end of the time axis. A series that ends earlier has no current value.
+    pub(crate) now: i64,
     /// The name and the value of the upper bound, such as `limit` or `capacity`. A value of 0 means that there is none.
     pub(crate) limit: (&'a str, u64),
 }
 
-/// Renders a chart that ends at its newest sample. A chart without samples gives no markup.
+/// Renders a chart. A chart without samples gives no markup.
 pub(crate) fn chart(chart: &Chart<'_>) -> Markup {
     let (Some(&(first_at, _)), Some(&(last_at, latest))) = (chart.samples.first(), chart.samples.last())
     else {
         return html! {};
     };
     let (unit, (limit_name, limit)) = (chart.unit, chart.limit);
+    let now = chart.now.max(last_at);
+    let current = if last_at == now {
+        unit.format(latest)
+    } else {
+        "no data".to_owned()
+    };
     let windows = WINDOW_MINUTES.map(|minutes| minutes * MILLIS_PER_MINUTE);
     let fitting = windows
         .into_iter()
-        .find(|window| last_at.saturating_sub(first_at) <= *window);
+        .find(|window| now.saturating_sub(first_at) <= *window);
     let window = fitting.unwrap_or(windows[windows.len() - 1]);
-    let start = last_at.saturating_sub(window);
+    let start = now.saturating_sub(window);
     let samples = Vec::from_iter(
         chart
             .samples
@@ -105,17 +113,12 @@ pub(crate) fn chart(chart: &Chart<'_>) -> Markup {
             rough_duration(Duration::from_millis(millis.unsigned_abs()))
         ),
     };
-    let summary = format!(
-        "{}: now {}, peak {}",
-        chart.name,
-        unit.format(latest),
-        unit.format(peak)
-    );
+    let summary = format!("{}: now {current}, peak {}", chart.name, unit.format(peak));
     html! {
         figure.chart {
             figcaption {
                 span { (chart.name) }
-                strong { (unit.format(latest)) }
+                strong { (current) }
                 " peak " (unit.format(peak))
                 @if limit > 0 { " · " (limit_name) " " (unit.format(limit)) } @else { " · no " (limit_name) }
             }
@@ -160,6 +163,7 @@ mod tests {
             name: "CPU",
             unit: Unit::CpuMillis,
             samples,
+            now: samples[samples.len() - 1].0,
             limit,
         })
         .0
@@ -173,6 +177,20 @@ mod tests {
             markup.contains(r#"class="limit" x2="100%" y1="0.0%""#),
             "{markup}"
         );
+    }
+
+    #[test]
+    fn series_that_has_ended_has_no_current_value_and_ends_before_the_axis() {
+        let markup = chart(&Chart {
+            name: "CPU",
+            unit: Unit::CpuMillis,
+            samples: &[(60_000, 1_000)],
+            now: 120_000,
+            limit: ("limit", 0),
+        })
+        .0;
+        assert!(markup.contains("CPU: now no data, peak 1 CPU"), "{markup}");
+        assert!(markup.contains(r#"d="M500.0,0h0""#), "{markup}");
     }
 
     #[test]
