@@ -119,7 +119,9 @@ function onConnectionLost() {
   const since = `${lastEventAt.toISOString().slice(11, 19)} UTC`;
   const message = `Stale since ${since}: bulkhead ui does not respond. If you restarted it, open its new link.`;
   document.getElementById("connection").dataset.state = "stale";
-  document.getElementById("connection-text").textContent = message;
+  // A screen reader announces each assignment, even of the same text.
+  const status = document.getElementById("connection-text");
+  if (status.textContent !== message) status.textContent = message;
   timer = setTimeout(connect, RECONNECT_DELAY_MS);
 }
 

@@ -85,7 +85,7 @@ impl View {
                 && !matches!(cx.cluster.connection, Connection::Denied(_)),
         };
         let content = html! {
-            @if let Some((since, problem)) = stale { #stale role="alert" { (stale_notice(since, problem, cx.now)) } }
+            @if let Some((since, problem)) = stale { (stale_notice(since, problem, cx.now)) }
             @if let Some(kind) = self.done {
                 #done role="status" {
                     (ui::notice(Tone::Good, confirm::outcome(kind), html! { p { a href=(self.link) { "Dismiss" } } }))
@@ -104,11 +104,12 @@ fn stale_notice(since: i64, problem: &Problem, now: i64) -> Markup {
         p.message.muted { (ui::sentence(&problem.message)) }
         @if !problem.hint.is_empty() { p.message.muted { (ui::sentence(&problem.hint)) } }
     };
-    ui::notice(
-        Tone::Warning,
-        &format!("Stale since {}", time.strftime("%T UTC")),
-        body,
-    )
+    let title = format!("Stale since {}", time.strftime("%T UTC"));
+    html! {
+        // A screen reader interrupts its user whenever an alert changes, and the age and the reason keep changing.
+        #stale-alert.visually-hidden role="alert" { (title) }
+        #stale { (ui::notice(Tone::Warning, &title, body)) }
+    }
 }
 
 fn head(base: &str) -> Markup {
