@@ -141,8 +141,17 @@ groups:
 
   - name: bulkhead-services
     rules:
+      # If a service's first task on a node is killed before the next scrape, the counter starts at 1, which is no increase.
       - alert: BulkheadOutOfMemory
-        expr: sum by (job, node, service) (increase(bulkhead_service_oom_kills_total{role="worker"}[15m])) > 0
+        expr: |
+          sum by (job, node, service) (
+            increase(bulkhead_service_oom_kills_total{role="worker"}[15m]) > 0
+            or max_over_time((
+              bulkhead_service_oom_kills_total{role="worker"} > 0
+              unless bulkhead_service_oom_kills_total{role="worker"} offset 1m
+              and on (job, instance) up{role="worker"} offset 1m == 1
+            )[15m:30s])
+          )
         labels: {severity: warning}
         annotations:
           summary: A process of service {{ $labels.service }} on worker {{ $labels.node }} ran out of memory.

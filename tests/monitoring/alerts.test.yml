@@ -307,6 +307,28 @@ tests:
               runbook_url: http://prometheus/user/runbooks.html#bulkheadoutofmemory
       - {alertname: BulkheadOutOfMemory, eval_time: 30m, exp_alerts: []}
 
+  - name: a new service runs out of memory before its first scrape, and an old kill reappears after failed scrapes
+    interval: 1m
+    external_url: http://prometheus
+    input_series:
+      - series: 'up{job="bulkhead", instance="w1", node="w1", role="worker"}'
+        values: 1x30
+      - series: 'bulkhead_service_oom_kills_total{job="bulkhead", instance="w1", node="w1", role="worker", service="job"}'
+        values: _x4 1x26
+      - series: 'up{job="bulkhead", instance="w2", node="w2", role="worker"}'
+        values: 1 1 0 0 1x26
+      - series: 'bulkhead_service_oom_kills_total{job="bulkhead", instance="w2", node="w2", role="worker", service="db"}'
+        values: 2 2 stale _ 2x26
+    alert_rule_test:
+      - alertname: BulkheadOutOfMemory
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: bulkhead, node: w1, service: job, severity: warning}
+            exp_annotations:
+              summary: A process of service job on worker w1 ran out of memory.
+              runbook_url: http://prometheus/user/runbooks.html#bulkheadoutofmemory
+      - {alertname: BulkheadOutOfMemory, eval_time: 30m, exp_alerts: []}
+
   - name: requests fail
     interval: 1m
     external_url: http://prometheus
