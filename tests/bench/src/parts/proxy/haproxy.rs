@@ -28,12 +28,12 @@ defaults
 global
     maxconn 1000
 ";
-/// The settings of the two processes that use TLS. AES-128-GCM is the fastest cipher, and the larger buffer
+/// The settings of the two processes that use TLS. The cipher is that of Bulkhead's tunnels, and the larger buffer
 /// raises the throughput.
 const TLS_SETTINGS: &str = "
     tune.bufsize 262144
-    ssl-default-bind-ciphersuites TLS_AES_128_GCM_SHA256
-    ssl-default-server-ciphersuites TLS_AES_128_GCM_SHA256
+    ssl-default-bind-ciphersuites TLS_AES_256_GCM_SHA384
+    ssl-default-server-ciphersuites TLS_AES_256_GCM_SHA384
     ssl-default-bind-options ssl-min-ver TLSv1.3
     ssl-default-server-options ssl-min-ver TLSv1.3
 ";
