@@ -51,6 +51,9 @@ pub(crate) const DISCOVERY_API_BYTES: usize = 1 << 20;
 /// An estimate of the data that accumulates in socket buffers or in a tunnel's flow control window while a
 /// write is blocked.
 pub(crate) const BLOCKED_WRITE_BYTES: usize = 256 << 10;
+/// Maximum size of a tunnel's frame in bytes. With its header, a frame fits into four TLS records, and these into one of the
+/// kernel's packets of 64 KiB. h2 writes each frame separately, so a frame of 64 KiB would double the number of packets.
+pub(crate) const MAX_FRAME_SIZE: u32 = 63 << 10;
 
 /// The number of resolved addresses that the stacks of a node share. Each takes up to 600 bytes, on the heap and in its task's file.
 pub(crate) const RESOLVED_ADDRESSES: usize = 1 << 16;
@@ -257,6 +260,9 @@ pub(crate) fn limit_unsent_data(socket: &impl AsFd) -> io::Result<()> {
 /// Limits the buffers of a socket whose peer is a local task, so that a slow receiver slows the sender down instead of
 /// filling the budget. Call this on a listener or before connecting, because the handshake fixes the largest window.
 pub(crate) fn limit_local_buffers(socket: &impl AsFd) -> io::Result<()> {
+    // These limits are all the flow control that a loopback interface needs. If the host's default is BBR, it would also
+    // pace the packets with timers. Every kernel has Reno, and a failure only affects speed.
+    let _ = SockRef::from(socket).set_tcp_congestion(b"reno");
     limit_unsent_data(socket)?;
     SockRef::from(socket).set_recv_buffer_size(LOCAL_RECEIVE_BYTES)
 }

@@ -12,7 +12,7 @@ mod sites;
 mod stream;
 
 use crate::address;
-use crate::budget;
+use crate::budget::{self, MAX_FRAME_SIZE};
 use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::{InboundConnection, wait_for_table};
 use crate::inbound::connect::{ClientKind, ExternalClient};
@@ -65,8 +65,8 @@ const CONNECTION_WINDOW: u32 = 64 * STREAM_WINDOW;
 /// to other nodes. Unrelated clients share such a tunnel, so the connection window is large enough that
 /// stalled clients do not block the others. The buffered data counts against the proxy's memory limit.
 const INGRESS_WINDOWS: (u32, u32) = (64 << 10, (64 << 10) * MAX_STREAMS);
-/// Maximum frame size in bytes. Larger frames make bulk transfers cheaper but delay other streams for longer.
-const MAX_FRAME_SIZE: u32 = 64 << 10;
+/// Maximum amount of data that a stream queues for encryption. A short queue stays in the CPU's cache. Data in flight does not count.
+const MAX_QUEUED_BYTES: u32 = 4 * MAX_FRAME_SIZE;
 /// Maximum amount of data that rustls encrypts for one write. It is more than a frame and its header, which would
 /// otherwise need two writes.
 const TLS_SEND_BUFFER_BYTES: usize = MAX_FRAME_SIZE as usize + (4 << 10);
@@ -298,7 +298,7 @@ async fn connect(
         .max_frame_size(MAX_FRAME_SIZE)
         .max_header_list_size(MAX_HEADER_BYTES)
         .data_frame_budget(MAX_SMALL_FRAME_BYTES)
-        .max_send_buffer_size(window as usize)
+        .max_send_buffer_size(window.min(MAX_QUEUED_BYTES) as usize)
         .enable_push(false)
         .handshake(stream)
         .await
@@ -437,7 +437,7 @@ async fn serve_tunnel(
         .max_concurrent_streams(MAX_STREAMS)
         .data_frame_budget(MAX_SMALL_FRAME_BYTES)
         .max_header_list_size(MAX_HEADER_BYTES)
-        .max_send_buffer_size(window as usize)
+        .max_send_buffer_size(window.min(MAX_QUEUED_BYTES) as usize)
         .handshake(stream);
     let mut connection = timeout(HANDSHAKE_TIMEOUT, handshake)
         .await?

@@ -2,13 +2,14 @@
 //! both directions.
 
 use crate::address;
-use crate::budget::{self, BLOCKED_WRITE_BYTES};
+use crate::budget::{self, BLOCKED_WRITE_BYTES, MAX_FRAME_SIZE};
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_platform::net::DuplexIo;
 use bulkhead_platform::net::limiter::{ConnectionPermit, MemoryReservation, WatchedStream};
 use bulkhead_proto::TaskId;
 use bytes::{Buf as _, Bytes, BytesMut};
 use rustix::net::{AddressFamily, sockopt};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
@@ -25,8 +26,10 @@ use tokio_util::io::poll_read_buf;
 use zeroize::Zeroize as _;
 
 const MIN_READ_BYTES: usize = 4 << 10;
-/// Maximum size of a read. Larger reads do not improve throughput.
-const MAX_READ_BYTES: usize = 128 << 10;
+/// Maximum size of a read. It fills whole frames of a tunnel. Larger reads do not improve throughput.
+const MAX_READ_BYTES: usize = 2 * MAX_FRAME_SIZE as usize;
+/// Maximum number of chunks in one write. A tunnel's peer may replace them only when all are written.
+const MAX_CHUNKS_PER_WRITE: usize = 4;
 
 /// Source address for a client whose address must be hidden. It is never assigned to a task. The task's own
 /// address is unsuitable, because applications may trust it.
@@ -283,13 +286,34 @@ pub(crate) trait ProxiedStreamEndpoint: DuplexIo {
         Poll::Ready(Ok(buffer.split().freeze()))
     }
 
-    /// Writes all of `part`.
-    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, part: &mut Bytes) -> Poll<io::Result<()>> {
-        while !part.is_empty() {
-            match ready!(Pin::new(&mut *self).poll_write(cx, part))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => part.advance(written),
+    /// Returns the chunk after the one that was just read, if it is in memory already. It is never empty.
+    fn take_buffered_chunk(&mut self, _: &mut Context<'_>) -> Option<Bytes> {
+        None
+    }
+
+    /// Writes and removes all `chunks`, none of which may be empty.
+    fn poll_write_chunks(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut VecDeque<Bytes>,
+    ) -> Poll<io::Result<()>> {
+        while !chunks.is_empty() {
+            let mut written = ready!(match &*chunks.make_contiguous() {
+                [only] => Pin::new(&mut *self).poll_write(cx, only),
+                several => {
+                    let slices = Vec::from_iter(several.iter().map(|chunk| io::IoSlice::new(chunk)));
+                    Pin::new(&mut *self).poll_write_vectored(cx, &slices)
+                }
+            })?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
+            chunks.retain_mut(|chunk| {
+                let length = written.min(chunk.len());
+                chunk.advance(length);
+                written -= length;
+                !chunk.is_empty()
+            });
         }
         Poll::Ready(Ok(()))
     }
@@ -333,7 +357,7 @@ impl<C: ProxiedStreamEndpoint> ProxiedStreamEndpoint for TlsStream<C> {
 #[derive(Default)]
 struct RelayDirection {
     /// Data that was read but not yet written.
-    pending: Bytes,
+    pending: VecDeque<Bytes>,
     /// Read buffer, reused between chunks. It is freed while the connection is idle.
     buffer: BytesMut,
     /// The buffer size for the next read. It equals the size of the last chunk read, or is larger if that
@@ -354,14 +378,14 @@ impl RelayDirection {
         permit: &Arc<ConnectionPermit>,
     ) -> Poll<io::Result<()>> {
         while !self.write_closed {
-            if to.poll_write_chunk(cx, &mut self.pending)?.is_pending() {
-                let bytes = self.size.min(MAX_READ_BYTES) + BLOCKED_WRITE_BYTES;
+            if to.poll_write_chunks(cx, &mut self.pending)?.is_pending() {
+                let further_bytes: usize = self.pending.iter().skip(1).map(Bytes::len).sum();
                 self.blocked_write
-                    .get_or_insert_with(|| permit.reserve_buffer(bytes));
+                    .get_or_insert_with(|| permit.reserve_buffer(0))
+                    .resize(self.size.min(MAX_READ_BYTES) + further_bytes + BLOCKED_WRITE_BYTES);
                 return Poll::Pending;
             }
             self.blocked_write = None;
-            self.pending = Bytes::new(); // even an empty chunk would prevent the buffer from being reused
             if self.read_closed {
                 ready!(Pin::new(&mut *to).poll_shutdown(cx))?;
                 self.write_closed = true;
@@ -375,7 +399,16 @@ impl RelayDirection {
             };
             self.size = if part.len() >= size { size * 4 } else { part.len() };
             self.read_closed = part.is_empty();
-            self.pending = part;
+            if !self.read_closed {
+                let further = if part.len() > MIN_READ_BYTES {
+                    MAX_CHUNKS_PER_WRITE - 1
+                } else {
+                    0
+                };
+                self.pending.push_back(part);
+                self.pending
+                    .extend(std::iter::from_fn(|| from.take_buffered_chunk(cx)).take(further));
+            }
         }
         Poll::Ready(Ok(()))
     }

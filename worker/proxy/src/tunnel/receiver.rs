@@ -103,6 +103,14 @@ impl StreamReceiver {
         received.map(|chunk| chunk.transpose().map_err(io::Error::other))
     }
 
+    /// Returns the next chunk if it is complete. Small frames and the end of the stream are left for [`Self::poll_chunk`].
+    pub(super) fn take_buffered_chunk(&mut self, cx: &mut Context<'_>) -> Option<Bytes> {
+        if self.chunks.is_empty() && self.separate_reader.is_none() {
+            self.drain_frames(cx);
+        }
+        self.chunks.pop_front()
+    }
+
     /// Takes all frames from h2. The async task is woken when more arrive.
     fn drain_frames(&mut self, cx: &mut Context<'_>) {
         if std::mem::take(&mut self.was_just_empty) {

@@ -10,6 +10,7 @@ use bulkhead_platform::sync::lock;
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use h2::SendStream;
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -29,8 +30,8 @@ pub(crate) struct TunnelStream {
     receiver: Arc<Mutex<StreamReceiver>>,
     /// Received bytes that `poll_read` has not consumed yet.
     unread: Bytes,
-    /// The size in bytes of the last chunk received on this HTTP/2 stream. That much flow control capacity is
-    /// released once the chunk has been written to the application.
+    /// The size in bytes of the last chunks received on this HTTP/2 stream. That much flow control capacity is
+    /// released once the chunks have been written to the application.
     unreleased: usize,
     /// The tunnel's permit from the connection limiter. Data in the send queue counts against the tunnel,
     /// because that data can outlive the stream.
@@ -201,10 +202,23 @@ impl ProxiedStreamEndpoint for TunnelStream {
         Poll::Ready(Ok(part))
     }
 
-    fn poll_write_chunk(&mut self, cx: &mut Context<'_>, part: &mut Bytes) -> Poll<io::Result<()>> {
-        while !part.is_empty() {
+    fn take_buffered_chunk(&mut self, cx: &mut Context<'_>) -> Option<Bytes> {
+        let chunk = lock(&self.receiver).take_buffered_chunk(cx)?;
+        self.unreleased += chunk.len();
+        Some(chunk)
+    }
+
+    fn poll_write_chunks(
+        &mut self,
+        cx: &mut Context<'_>,
+        chunks: &mut VecDeque<Bytes>,
+    ) -> Poll<io::Result<()>> {
+        while let Some(part) = chunks.front_mut() {
             let length = ready!(self.poll_send_capacity(cx, part.len()))?;
             self.send_chunk(part.split_to(length))?;
+            if part.is_empty() {
+                chunks.pop_front();
+            }
         }
         Poll::Ready(Ok(()))
     }
@@ -228,8 +242,9 @@ impl DatagramEndpoint for DatagramTunnel {
 mod tests {
     use super::*;
     use crate::budget::testing::{large_budget, permit};
+    use crate::inbound::connect::relay;
     use tokio::io::AsyncReadExt as _;
-    use tokio::time::sleep;
+    use tokio::time::{sleep, timeout};
 
     /// Returns a stream with the flow control window `window`, whose peer sends `frames` and then closes it.
     async fn stream_that_receives(frames: Vec<Bytes>, window: u32) -> TunnelStream {
@@ -281,6 +296,35 @@ mod tests {
             stream.read_to_end(&mut received).await.map(|_| received)
         });
         assert_eq!(received.await.expect("the tunnel stays open"), expected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn relay_delivers_frames_in_order_and_counts_a_full_window_while_its_write_is_blocked() {
+        const WINDOW: u32 = 1 << 20;
+        let lengths = [100_000, 1, 16 << 10, 5_000, 300_000].repeat(8);
+        let frame = |length| Bytes::from_iter((0..=250).cycle().take(length));
+        let frames = Vec::from_iter(lengths.into_iter().map(frame));
+        let expected = frames.concat();
+        // Writes end within a chunk, between two chunks, and after several.
+        for write_bytes in [1_000, 16 << 10, 40_000] {
+            let stream = stream_that_receives(frames.clone(), WINDOW).await;
+            let (mut socket, mut application) = tokio::io::duplex(write_bytes);
+            let budget = large_budget();
+            let permit = permit(&budget);
+            let relaying = stream.serve(&permit, async |mut stream| {
+                relay(&mut stream, &mut socket, &permit, std::future::pending()).await;
+            });
+            let reading = async move {
+                sleep(Duration::from_secs(10)).await;
+                let used_bytes = budget.limiter.used().bytes;
+                assert!(used_bytes.abs_diff(WINDOW as usize) <= 128 << 10, "{used_bytes}");
+                let mut received = Vec::new();
+                application.read_to_end(&mut received).await.expect("no error");
+                received
+            };
+            let both = timeout(Duration::from_secs(60), futures::future::join(relaying, reading));
+            assert!(both.await.expect("the window reopens").1 == expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]
