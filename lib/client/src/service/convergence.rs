@@ -35,6 +35,9 @@ const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(5);
 /// Time that each replica adds between two rounds of requests. It is about ten times what a replica costs the
 /// manager.
 const INTERVAL_PER_REPLICA: Duration = Duration::from_micros(5);
+/// Time that each replica adds while it has not settled, up to [`MAX_WAIT`]. No cluster starts replicas that fast, so
+/// the wait does not end later.
+const INTERVAL_PER_UNSETTLED_REPLICA: Duration = Duration::from_micros(50);
 /// Maximum number of services whose delay a timeout describes.
 const MAX_LISTED_DELAYS: usize = 5;
 
@@ -426,7 +429,11 @@ async fn poll_all(
         let intervals = watched
             .iter()
             .map(|(_, seen)| INTERVAL_PER_SERVICE + INTERVAL_PER_REPLICA * seen.replicas);
-        sleep_until(round_start + MIN_INTERVAL.max(intervals.sum())).await;
+        let unsettled = watched.iter().map(|(_, seen)| {
+            INTERVAL_PER_UNSETTLED_REPLICA * seen.replicas.saturating_sub(seen.most_settled.1)
+        });
+        let interval = intervals.sum::<Duration>() + MAX_WAIT.min(unsettled.sum());
+        sleep_until(round_start + MIN_INTERVAL.max(interval)).await;
     }
     Ok(has_progressed)
 }
