@@ -86,6 +86,7 @@ struct SessionTableState {
     site_keys: Mutex<Option<Arc<SiteKeyTable>>>,
     identities: Arc<ValidIdentityFeed>,
     delegations: DelegationCache,
+    trust_changed_at: AtomicU64,
     generations: GenerationQueue,
     welcomed: Mutex<BTreeSet<NodeId>>,
 }
@@ -528,6 +529,11 @@ impl WorkerSessionTable {
         &self.0.delegations
     }
 
+    /// Returns an index after which no TUF metadata has changed, up to the state of [`SessionEntry::take_changes`].
+    pub(crate) fn trust_changed_at(&self) -> u64 {
+        self.0.trust_changed_at.load(Ordering::Relaxed)
+    }
+
     /// Returns the publisher of the list of tasks and workers whose mTLS certificates are valid.
     pub(crate) fn identities(&self) -> Arc<ValidIdentityFeed> {
         self.0.identities.clone()
@@ -580,6 +586,9 @@ impl WorkerSessionTable {
             affected.extend(super::host_ports::affected_services(state, &difference));
             affected.extend(super::declared_ports::affected_services(state, &difference));
             published_cache.observe(state, &difference);
+            if difference.of::<TrustFile>().is_some() {
+                self.0.trust_changed_at.store(state.index(), Ordering::Relaxed);
+            }
         }
         if published_cache.rebuild_at().is_some() {
             self.0.published_outdated.notify_one();

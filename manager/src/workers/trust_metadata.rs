@@ -50,6 +50,8 @@ pub(crate) struct SentTrustMetadata {
     known_root: u64,
     /// The object version of each TUF metadata file that was sent to the worker.
     versions: BTreeMap<String, u64>,
+    /// The index of the state in which the files were last chosen, and the target paths that they cover.
+    chosen: Option<(u64, BTreeSet<String>)>,
 }
 
 impl SentTrustMetadata {
@@ -57,20 +59,28 @@ impl SentTrustMetadata {
         Self {
             known_root,
             versions: BTreeMap::new(),
+            chosen: None,
         }
     }
 
-    /// Returns the TUF metadata files that the node needs and has not been sent, and records them as sent.
+    /// Returns the TUF metadata files that the node needs and has not been sent, and records them as sent. No file may
+    /// have changed after the index `changed_at`.
     pub(crate) fn next_files(
         &mut self,
         node_tasks: &NodeTasks<'_>,
         cache: &DelegationCache,
+        changed_at: u64,
     ) -> Vec<TrustMetadataFile> {
         let state = node_tasks.state;
-        let newest_root = trust::root_version(state);
-        if newest_root == 0 {
-            return Vec::new(); // the cluster has no repository
+        let paths = signed_paths(node_tasks);
+        if self
+            .chosen
+            .as_ref()
+            .is_some_and(|(index, covered)| *index >= changed_at && *covered == paths)
+        {
+            return Vec::new();
         }
+        let newest_root = trust::root_version(state);
         // A new worker gets every root, because its join token may pin any of them. The newest root is always sent,
         // because a worker may pin it again after a restore.
         let first_root = self.known_root.saturating_add(1).min(newest_root);
@@ -78,9 +88,10 @@ impl SentTrustMetadata {
         self.known_root = self.known_root.max(newest_root);
         let mut names: BTreeSet<String> = (first_root..=newest_root).map(MetadataFiles::root_name).collect();
         names.extend([role::TIMESTAMP, role::SNAPSHOT, role::TARGETS].map(str::to_owned));
-        for path in signed_paths(node_tasks) {
-            names.extend(delegated_roles(state, &path, cache));
+        for path in &paths {
+            names.extend(delegated_roles(state, path, cache));
         }
+        self.chosen = Some((state.index(), paths));
         let files = names.iter().filter_map(|name| trust::file(state, name));
         let changed = files
             .filter(|file| self.versions.insert(file.name.clone(), file.version()) != Some(file.version()));
@@ -245,7 +256,16 @@ mod tests {
 
         let cache = DelegationCache::default();
         let next = |sent: &mut SentTrustMetadata, state: &State, node: u8| {
-            let files = sent.next_files(&NodeTasks::read(state, NodeId::from_bytes([node; 16])), &cache);
+            let changed_at = state
+                .all::<TrustFile>()
+                .map(|file| file.version())
+                .max()
+                .expect("a file");
+            let files = sent.next_files(
+                &NodeTasks::read(state, NodeId::from_bytes([node; 16])),
+                &cache,
+                changed_at,
+            );
             files
                 .into_iter()
                 .map(|file| file.name)
@@ -272,7 +292,10 @@ mod tests {
             ..Default::default()
         };
         volume.replication.get_or_insert_default().secondary_id = vec![2; 16];
+        let mut secondary = SentTrustMetadata::new(3);
+        next(&mut secondary, &state, 2);
         commit(&mut state, vec![create(node(2)), create(volume)]);
+        assert_eq!(next(&mut secondary, &state, 2), "cluster");
         assert_eq!(
             next(&mut SentTrustMetadata::new(3), &state, 2),
             "3.root cluster snapshot targets timestamp"
