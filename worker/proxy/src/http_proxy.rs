@@ -7,6 +7,7 @@
 //! A connection to an application belongs to one client connection. An application that misreads a request can
 //! therefore never send its response to another client.
 
+mod batched_writes;
 pub(crate) mod early_response;
 pub(crate) mod message;
 pub(crate) mod meter;

@@ -1,5 +1,6 @@
 //! Serves the requests of one client connection within the proxy's limits.
 
+use super::batched_writes::BatchingStream;
 use super::meter::{
     self, ConnectionMemoryMeter, MeteredBody, MeteredStream, ProxiedDataSource, StreamDeadlines,
 };
@@ -114,17 +115,22 @@ impl HttpServer {
             }
             HttpVersion::Http2 => {
                 let mut client = metered(StreamDeadlines::Write);
-                // h2 derives its limit on CONTINUATION frames from the size of the header list.
-                let connection = http2::Builder::new(TokioExecutor::new())
-                    .auto_date_header(false)
-                    .max_header_list_size(MAX_HEADER_BYTES)
-                    .initial_connection_window_size(meter::REQUEST_CONNECTION_WINDOW)
-                    .max_concurrent_streams(MAX_STREAMS)
-                    .serve_connection(TokioIo::new(&mut client), service);
-                let _ = drive(pin!(connection), shutdown, |connection| {
-                    connection.graceful_shutdown()
-                })
-                .await;
+                {
+                    let batching = BatchingStream::new(&mut client, &self.meter.permit);
+                    // h2 derives its limit on CONTINUATION frames from the size of the header list.
+                    let connection = http2::Builder::new(TokioExecutor::new())
+                        .auto_date_header(false)
+                        .max_header_list_size(MAX_HEADER_BYTES)
+                        .initial_connection_window_size(meter::REQUEST_CONNECTION_WINDOW)
+                        .max_concurrent_streams(MAX_STREAMS)
+                        .serve_connection(TokioIo::new(&batching), service);
+                    let connection = pin!(connection);
+                    let serving =
+                        pin!(drive(connection, shutdown, |connection| connection.graceful_shutdown()));
+                    if let Err(error) = batching.flush_during(serving).await {
+                        tracing::debug!(%error, "could not write to an HTTP/2 client");
+                    }
+                }
                 Some(client)
             }
         }
