@@ -64,7 +64,7 @@ impl<'a> JobPlanner<'a> {
         let job = self.job;
         // A deployment that fails must not have removed snapshots.
         let is_provisional =
-            job.settings.kind() == BackupKind::Prune && job.service.open_revision().is_some();
+            job.settings.kind() == BackupKind::Prune && job.service.fallible_revision().is_some();
         if is_provisional
             || !job.open_tasks(BackupOperation::Run).is_empty()
             || status::due_at(job)? > self.now_ms

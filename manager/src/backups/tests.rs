@@ -4,8 +4,8 @@ use bulkhead_proto::wire::BackupOperation::{List, Restore, Run, Verify};
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{
     Availability, BackupResult, BackupSnapshot, BackupStatus, Change, Constraint, Feature, Label, Node,
-    NodeDescription, NodeStatus, Role, RoleBinding, RunBackupRequest, Secret, TaskObserved, TaskState,
-    TaskStatus, UserRole, VolumeMount, VolumeRestore,
+    NodeDescription, NodeStatus, RevisionState, Role, RoleBinding, RunBackupRequest, Secret, StackRevision,
+    TaskObserved, TaskState, TaskStatus, UserRole, VolumeMount, VolumeRestore,
 };
 use bulkhead_raft::state::{StateObject, create, replace};
 use proptest::prelude::{ProptestConfig, proptest};
@@ -289,6 +289,29 @@ fn last_snapshot_before_a_gap_stays_for_keep_after_the_next_backup() {
     assert_eq!(back_up_and_prune(HOUR_MS).1, after_gap);
     let status = cluster.get::<Service>(PRUNE).backup.expect("a status");
     assert_eq!(status.checkpoints.len(), 3);
+}
+
+#[test]
+fn scheduled_pruning_waits_while_its_deployment_can_still_fail() {
+    let mut cluster = Fixture::new();
+    cluster.start(BACKUP, Run);
+    cluster.end(TaskState::Complete);
+    cluster.edit_spec(PRUNE, |spec| {
+        spec.schedule.get_or_insert_default().cron = "* * * * *".into()
+    });
+    cluster.wait(MINUTE_MS - 1_000);
+    let monitored = StackRevision {
+        number: 1,
+        state: RevisionState::Succeeded.into(),
+        member_count: 1,
+        monitored_until: cluster.now_ms + 5_000,
+        ..Default::default()
+    };
+    cluster.edit(PRUNE, |service: &mut Service| service.revisions.push(monitored));
+    cluster.wait(4_999);
+    assert!(cluster.running().is_empty());
+    cluster.wait(1);
+    assert_eq!(cluster.only_task().service_id, cluster.get::<Service>(PRUNE).id);
 }
 
 #[test]
