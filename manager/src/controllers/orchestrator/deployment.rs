@@ -15,7 +15,7 @@ use bulkhead_proto::object::current_spec;
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
     DependencyState, DesiredState, Network, NetworkMember, RevisionState, Service, ServiceSpec,
-    StackRevision, Task, TaskState, UpdateState, UpdateStatus,
+    StackRevision, Task, TaskState, UpdatePolicy, UpdateState, UpdateStatus,
 };
 use bulkhead_raft::state::{State, StateObject as _, replace};
 
@@ -133,11 +133,10 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
         }
         None => 0,
     };
-    // Nothing is pruned while an update can still fail.
     let must_wait = prunes
         && kept
             .iter()
-            .any(|(service, _)| service.is_monitored_after_update());
+            .any(|(service, _)| is_in_monitor_period(state, service, now_ms));
     let next = match ended {
         None => check_members(&members, kept.len()).and_then(|()| examine(state, services, &kept, now_ms)),
         Some(part) if part.state() == RevisionState::Succeeded => Ok(Next::Succeed),
@@ -231,6 +230,16 @@ fn monitor<'a>(
 /// Returns whether the service counts as ready before its monitor period has ended.
 fn relies_on_health(state: &State, service: &Service) -> bool {
     current_spec(service).is_some_and(|spec| update::is_health_conclusive(state, service, spec))
+}
+
+/// Returns whether a ready service has yet to stay up, so that nothing may be pruned. A new service has no update to monitor.
+fn is_in_monitor_period(state: &State, service: &Service, now_ms: i64) -> bool {
+    let is_recent = |task: &Task| {
+        let deadline = update::monitor_deadline(task, &UpdatePolicy::default());
+        task.is_serving() && update::is_still_monitored(deadline, now_ms)
+    };
+    service.is_monitored_after_update()
+        || (relies_on_health(state, service) && replica_tasks(state, service).any(is_recent))
 }
 
 /// Returns whether a failure of the service counts after its revision has succeeded. Its own rollback may already have

@@ -58,7 +58,11 @@ fn observe(state: &mut State, id: u8, name: &str, observed: TaskState) {
 
 /// Lets the leader take one step.
 fn lead(state: &mut State) {
-    for step in deployment::plan(state, &ControllerPlan::default(), 9).steps {
+    lead_at(state, 9);
+}
+
+fn lead_at(state: &mut State, now_ms: i64) {
+    for step in deployment::plan(state, &ControllerPlan::default(), now_ms).steps {
         testing::commit(state, step.changes);
     }
 }
@@ -560,9 +564,7 @@ fn failure_after_the_success_rolls_back_the_whole_stack_until_the_revision_is_fi
             lead(&mut state);
         }
         assert_eq!(results(&state, "shop_db"), [RevisionState::Succeeded; 2]);
-        for step in deployment::plan(&state, &ControllerPlan::default(), now_ms).steps {
-            testing::commit(&mut state, step.changes);
-        }
+        lead_at(&mut state, now_ms);
         if is_changed_by_user {
             let plan = update(&state, "shop_db", |db| db.force_update = 1).expect("the deployment has ended");
             apply_plan(&mut state, &[9; 16], plan);
@@ -608,5 +610,23 @@ fn nothing_is_pruned_while_an_update_is_monitored() {
         lead(&mut state);
         lead(&mut state);
         assert_eq!(service(&state, "shop_db").removing, is_removed);
+    }
+}
+
+#[test]
+fn renamed_service_is_pruned_only_after_its_successor_has_stayed_up() {
+    let mut state = state([image(1, "web:1")]);
+    commit(&mut state, &checked_stack(5, &["old"], "web:1"));
+    lead(&mut state);
+    let mut renamed = checked_stack(6, &["new"], "web:1");
+    (renamed.prune, renamed.services[0].replicas) = (true, 1);
+    commit(&mut state, &renamed);
+    observe(&mut state, 21, "shop_new", TaskState::Running);
+    let started = state.tasks().find_map(|task| task.meta.as_ref());
+    let started_at = started.expect("a task").updated_at;
+    for (uptime_ms, is_removed) in [(4_999, false), (5_000, true)] {
+        lead_at(&mut state, started_at + uptime_ms);
+        lead_at(&mut state, started_at + uptime_ms);
+        assert_eq!(service(&state, "shop_old").removing, is_removed);
     }
 }
