@@ -7,7 +7,7 @@ use bulkhead_proto::object::{current_spec, rollback_target};
 use bulkhead_proto::wire::{Config, Kind, Secret, Service, ServiceSpec, Task};
 use bulkhead_raft::state::{ObjectKey, State};
 
-use super::revision;
+use super::{deployment, revision};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::is_update_in_progress;
 
@@ -152,6 +152,8 @@ fn with_new_value(
     let spec_changed = Some(&spec) != current_spec(service);
     if spec_changed && let Ok(revised) = revision::revise(&updated, spec, now_ms) {
         updated = revised;
+        // A failure with the new value is not one of the deployment before it.
+        deployment::end_monitoring(&mut updated);
     }
     (updated != *service).then_some(updated)
 }
@@ -180,7 +182,8 @@ fn replace_references(spec: &mut ServiceSpec, old: ObjectKey, new: &[u8]) {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{
-        Change, SecretReference, ServiceVersion, TaskState, TaskStatus, UpdateState, UpdateStatus,
+        Change, RevisionState, SecretReference, ServiceVersion, StackRevision, TaskState, TaskStatus,
+        UpdateState, UpdateStatus,
     };
     use bulkhead_raft::state::StateObject as _;
     use bulkhead_raft::state::{create, replace};
@@ -308,6 +311,28 @@ mod tests {
         assert_eq!(
             state.secrets().map(|secret| secret.id[0]).collect::<Vec<_>>(),
             [3]
+        );
+    }
+
+    #[test]
+    fn rotation_makes_a_monitored_revision_final() {
+        let mut deployed = service(1);
+        deployed.revisions.push(StackRevision {
+            state: RevisionState::Succeeded.into(),
+            monitored_until: 5_000,
+            ..Default::default()
+        });
+        let mut state = State::default();
+        commit(
+            &mut state,
+            vec![create(secret(1, 0)), create(deployed), create(task(false))],
+        );
+        commit(&mut state, vec![replace(secret(1, 2)), create(secret(2, 0))]);
+        assert_eq!(pass(&mut state), [(1, 1), (2, 2)]);
+        assert!(
+            state
+                .services()
+                .all(|service| service.fallible_revision().is_none())
         );
     }
 
