@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::current_spec;
-use bulkhead_proto::spec::task_template;
+use bulkhead_proto::spec::{task_template, with_task_template};
 use bulkhead_proto::wire::{
     DependencyState, DesiredState, Network, NetworkMember, RevisionState, Service, ServiceSpec,
     StackRevision, Task, TaskState, UpdatePolicy, UpdateState, UpdateStatus,
@@ -245,11 +245,14 @@ fn is_in_monitor_period(state: &State, service: &Service, now_ms: i64) -> bool {
 /// Returns whether a failure of the service counts after its revision has succeeded. Its own rollback may already have
 /// restored a spec without a health check.
 fn may_fail_late(state: &State, service: &Service) -> bool {
-    relies_on_health(state, service)
-        || service
-            .update
-            .as_ref()
-            .is_some_and(|status| status.has_failed_late)
+    relies_on_health(state, service) || has_failed_late(service)
+}
+
+fn has_failed_late(service: &Service) -> bool {
+    service
+        .update
+        .as_ref()
+        .is_some_and(|status| status.has_failed_late)
 }
 
 /// Makes the success of the service's latest revision final, if it is still monitored.
@@ -562,7 +565,13 @@ fn restore(
     now_ms: i64,
 ) -> Result<Service, String> {
     let current = current_spec(service).ok_or("it has no spec")?;
-    let mut spec = previous.clone();
+    // If the deployment has kept the tasks of an update that has since failed, it must not undo that update's rollback.
+    let is_previous_broken = has_failed_late(service)
+        && task_template(previous) != task_template(current)
+        && service
+            .spec(part.spec_version)
+            .is_some_and(|deployed| task_template(deployed) == task_template(previous));
+    let mut spec = with_task_template(previous, if is_previous_broken { current } else { previous });
     if spec.global && current.global {
         spec.replicas = current.replicas;
     }

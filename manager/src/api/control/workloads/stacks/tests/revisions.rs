@@ -14,7 +14,7 @@ use super::{commit, deploy, image, request, spec, state, summarize, with_secret}
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::testing::{apply_plan, assert_error};
 use crate::api::control::workloads::services;
-use crate::controllers::orchestrator::{deployment, one_off};
+use crate::controllers::orchestrator::{deployment, one_off, revision};
 use crate::plan::ControllerPlan;
 use crate::testing;
 
@@ -629,4 +629,32 @@ fn renamed_service_is_pruned_only_after_its_successor_has_stayed_up() {
         lead_at(&mut state, started_at + uptime_ms);
         assert_eq!(service(&state, "shop_old").removing, is_removed);
     }
+}
+
+#[test]
+fn failed_deployment_does_not_undo_the_late_rollback_of_the_update_before_it() {
+    let mut state = state([image(1, "web:1"), image(2, "web:2")]);
+    for (id, image_name) in [(5, "web:1"), (6, "web:2")] {
+        commit(&mut state, &checked_stack(id, &["app"], image_name));
+        end_update(&mut state, "shop_app", UpdateState::Completed, 5_000);
+        lead(&mut state);
+    }
+    let mut scaled = checked_stack(7, &["app"], "web:2");
+    scaled.services[0].replicas = 1;
+    commit(&mut state, &scaled);
+
+    let app = service(&state, "shop_app");
+    let working = app.spec(1).expect("the rollback target").clone();
+    let mut rolled_back = revision::add_version(app.clone(), working, 9).expect("few versions");
+    let status = rolled_back.update.get_or_insert_default();
+    (status.is_rollback, status.has_failed_late) = (true, true);
+    testing::commit(&mut state, vec![replace(rolled_back)]);
+    lead(&mut state);
+    assert_eq!(results(&state, "shop_app")[2], RevisionState::RolledBack);
+    assert_eq!(
+        current_spec(service(&state, "shop_app"))
+            .expect("a spec")
+            .image_id[0],
+        1
+    );
 }
