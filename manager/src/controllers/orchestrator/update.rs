@@ -30,6 +30,8 @@ use super::replicated::Slots;
 const NOT_COMPARED: &str = "the update had too few requests to compare the server errors of its versions";
 /// Maximum time by which `monitored_until` can lie ahead. It allows for a new leader whose clock is behind.
 const MAX_MONITORING_AHEAD_MS: i64 = 60_000;
+/// Time within which a working leader acts on a deadline.
+const MAX_LEADER_DELAY_MS: i64 = 1_000;
 
 /// Returns the effective policy: the rollback policy during a rollback, if there is one, and otherwise the
 /// update policy.
@@ -255,9 +257,15 @@ pub(super) fn plan(
     update
 }
 
-/// Waits for the end of the monitor period that follows an update, and then makes its result final.
+/// Waits for the end of the monitor period that follows an update, and then makes its result final. If that end
+/// has passed without a leader, the report of a crash may still be on its way, so the period is repeated once.
 fn keep_monitoring(mut ended: wire::UpdateStatus, now_ms: i64) -> UpdateDecision {
     let until = std::mem::take(&mut ended.monitored_until);
+    let period_ms = millis(limits::UPDATE_MONITOR);
+    let is_first_period = until == ended.since.saturating_add(period_ms);
+    if is_first_period && now_ms.saturating_sub(until) > MAX_LEADER_DELAY_MS {
+        ended.monitored_until = now_ms.saturating_add(period_ms);
+    }
     let remains = is_still_monitored(until, now_ms);
     UpdateDecision {
         wake_at_ms: remains.then_some(until),

@@ -99,6 +99,8 @@ fn any_leader_applies_the_failure_action_to_a_crash_in_the_rest_of_the_monitor_p
         (FailureAction::Unspecified, MONITOR_MS - 1, UpdateState::Paused),
         (FailureAction::Rollback, MONITOR_MS - 1, UpdateState::RolledBack),
         (FailureAction::Rollback, MONITOR_MS, UpdateState::Completed),
+        // The period has ended without a leader.
+        (FailureAction::Rollback, 2 * MONITOR_MS, UpdateState::RolledBack),
         (FailureAction::Continue, 0, UpdateState::Completed),
     ] {
         for has_new_leader in [false, true] {
