@@ -14,7 +14,7 @@ jobs:
     timeout-minutes: 240
     container: rust:1.95-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
       # The checkout belongs to the runner's user, and the container runs as root.
@@ -22,7 +22,7 @@ jobs:
       - name: The tag names the version
         run: test "$GITHUB_REF_NAME" = "v$(cargo pkgid bulkhead-cli | cut -d @ -f 2)"
       - run: make release
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: target/package
@@ -35,10 +35,10 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: release
           path: target/package
