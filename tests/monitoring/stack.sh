@@ -4,12 +4,12 @@
 # shellcheck source=tests/isolated.sh
 . "$(dirname "$0")/../isolated.sh"
 
-# Loads this host's Prometheus and its libraries as the image prometheus:1, which runs as `nobody` like the official one.
+# Loads the Prometheus on the PATH and its libraries as the image prometheus:1, which runs as `nobody` like the official one.
 load_prometheus() {
     local image=$work/image
-    mkdir -p "$image/root"
+    install -D "$(command -v prometheus)" "$image/root/usr/bin/prometheus"
     # shellcheck disable=SC2046 # one argument per library
-    cp --parents --dereference -t "$image/root" /usr/bin/prometheus $(ldd /usr/bin/prometheus | grep -o '/[^ ]*')
+    cp --parents --dereference -t "$image/root" $(ldd "$image/root/usr/bin/prometheus" | grep -o '/[^ ]*')
     install -d -o 65534 -g 65534 "$image/root/prometheus"
     tar -C "$image/root" --numeric-owner -cf "$image/layer.tar" .
     jq -n --arg architecture "$(dpkg --print-architecture)" --arg layer "sha256:$(sha256sum <"$image/layer.tar" | cut -c 1-64)" \
