@@ -1,4 +1,4 @@
-"""Starts a development cluster, its dashboard and a browser, for test_dashboard.py."""
+"""Starts a development cluster, its dashboard and a browser, for the tests that run.sh runs."""
 
 import contextlib
 import json
@@ -6,6 +6,7 @@ import os
 import select
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 import time
@@ -16,13 +17,14 @@ from selenium import webdriver
 from selenium.common.exceptions import NoSuchElementException, StaleElementReferenceException
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
+from selenium.webdriver.firefox.service import Service as FirefoxService
 
 BIN = Path(os.environ["BULKHEAD_BIN"]).resolve()
-SUBNET = os.environ.get("DASHBOARD_SUBNET", "127.77.49")
+SUBNET = "127.77.49"
 TIMEOUT_SECONDS = 90
 
 
-def until(what, check):
+def until(what, check, interval=0.1):
     """Repeats `check` until it returns a true value, and returns that value."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while time.monotonic() < deadline:
@@ -31,8 +33,23 @@ def until(what, check):
                 return value
         except (NoSuchElementException, StaleElementReferenceException):
             pass  # the page is loading or changing
-        time.sleep(0.1)
+        time.sleep(interval)
     raise AssertionError(f"timed out waiting for {what}")
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@contextlib.contextmanager
+def running(command, **options):
+    """Runs a command in the background, and kills it at the end of the block."""
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
 @contextlib.contextmanager
@@ -55,6 +72,7 @@ class Cluster:
 
     def up(self):
         self.run(f"dev up --managers 3 --workers 2 --subnet {SUBNET}")
+        self.run(f"image pack {BIN}/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve")
 
     def down(self):
         self.run("dev down")
@@ -67,16 +85,8 @@ class Cluster:
         assert result.returncode == 0, f"bulkhead {line}: {result.stderr}"
         return result.stdout.strip()
 
-    @contextlib.contextmanager
     def start(self, line, binary="bulkhead"):
-        """Runs a command in the background, and kills it at the end of the block."""
-        process = subprocess.Popen([BIN / binary, *line.split()], env=self.environment, stdout=subprocess.DEVNULL,
-                                   stderr=subprocess.DEVNULL)
-        try:
-            yield process
-        finally:
-            process.kill()
-            process.wait()
+        return running([BIN / binary, *line.split()], env=self.environment, stderr=subprocess.DEVNULL)
 
     @contextlib.contextmanager
     def unjoined_standby(self):
@@ -89,6 +99,10 @@ class Cluster:
 
     def json(self, line):
         return json.loads(self.run(f"{line} --format json"))
+
+    def pid(self, node, binary):
+        processes = self.json(f"dev status --filter name={node}")[0]["processes"]
+        return next(process["pid"] for process in processes if process["name"] == binary)
 
 
 class Dashboard:
@@ -112,26 +126,29 @@ class Dashboard:
         self.process.send_signal(signal.SIGUSR1)
         return self._read_link()
 
+    @contextlib.contextmanager
+    def tunnel(self):
+        """Forwards another port through OpenSSH, as the guide does. Yields the client's process and a login link for that port."""
+        with tempfile.TemporaryDirectory() as directory:
+            key = f"{directory}/key"
+            subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
+            server = (f"/usr/sbin/sshd -D -f /dev/null -h {key} -o ListenAddress=127.0.0.1:22 -o AuthorizedKeysFile={key}.pub "
+                      "-o StrictModes=no -o PidFile=none -o UsePAM=yes -o AuthenticationMethods=publickey")
+            client = (f"ssh -N -F /dev/null -i {key} -o UserKnownHostsFile=/dev/null -o StrictHostKeyChecking=no -o LogLevel=error "
+                      f"-o ExitOnForwardFailure=yes -L 127.0.0.1:8400:127.0.0.1:{self.port} -L [::1]:8400:127.0.0.1:{self.port} 127.0.0.1")
+            with running(server.split()):
+                until("sshd", lambda: is_listening(22))
+                with running(client.split()) as process:
+                    until("the tunnel", lambda: is_listening(8400))
+                    yield process, self.new_link().replace(f":{self.port}/", ":8400/")
+
     def stop(self):
         self.process.terminate()
         self.process.communicate(timeout=TIMEOUT_SECONDS)
 
 
-class Browser(webdriver.Chrome):
-    """Headless Chromium, which can reach only loopback."""
-
-    def __init__(self, javascript=True):
-        options = webdriver.ChromeOptions()
-        options.binary_location = shutil.which("chromium")
-        for flag in ["headless=new", "window-size=1280,900", "disable-gpu", "disable-dev-shm-usage", "no-proxy-server",
-                     "disable-background-networking", "disable-component-update", "disable-sync",
-                     "host-resolver-rules=MAP rebound.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE *.localhost",
-                     "no-sandbox"]:  # Chromium's sandbox does not run as root
-            options.add_argument(f"--{flag}")
-        if not javascript:
-            options.add_experimental_option("prefs", {"profile.managed_default_content_settings.javascript": 2})
-        options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-        super().__init__(service=Service(shutil.which("chromedriver")), options=options)
+class Page:
+    """What the tests do with either browser."""
 
     def find(self, selector):
         return self.find_element(By.CSS_SELECTOR, selector)
@@ -154,9 +171,68 @@ class Browser(webdriver.Chrome):
         self.until_shown("Live", "#connection")
         self.execute_script("window.marked = true")
 
+    def record_announcements(self):
+        """Starts to record each change of a live region, which a screen reader would read out."""
+        self.execute_script("""
+            const LIVE = "[role=alert], [role=status]";
+            window.announced = [];
+            new MutationObserver((changes) => {
+                const nodes = changes.flatMap((change) => [change.target, ...change.addedNodes]);
+                const regions = new Set(nodes.map((node) => (node.closest ? node : node.parentElement)?.closest(LIVE)));
+                for (const region of regions) if (region?.textContent) window.announced.push(region.textContent);
+            }).observe(document.body, { subtree: true, childList: true, characterData: true });""")
+
+    def announcements(self, words):
+        return [text for text in self.execute_script("return window.announced") if words in text]
+
     def was_reloaded(self):
         return not self.execute_script("return window.marked")
+
+
+class Chromium(Page, webdriver.Chrome):
+    """Headless Chromium, which can reach only loopback."""
+
+    def __init__(self, javascript=True):
+        options = webdriver.ChromeOptions()
+        options.binary_location = shutil.which("chromium")
+        for flag in ["headless=new", "window-size=1280,900", "disable-gpu", "disable-dev-shm-usage", "no-proxy-server",
+                     "disable-background-networking", "disable-component-update", "disable-sync",
+                     "host-resolver-rules=MAP rebound.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE *.localhost",
+                     "no-sandbox"]:  # Chromium's sandbox does not run as root
+            options.add_argument(f"--{flag}")
+        if not javascript:
+            options.add_experimental_option("prefs", {"profile.managed_default_content_settings.javascript": 2})
+        options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+        super().__init__(service=Service(shutil.which("chromedriver")), options=options)
 
     def console(self):
         """Returns the warnings and errors since the last call. They include violations of the Content Security Policy."""
         return [entry["message"] for entry in self.get_log("browser") if entry["level"] in ("WARNING", "SEVERE")]
+
+
+class Firefox(Page, webdriver.Firefox):
+    """Headless Firefox."""
+
+    def __init__(self, javascript=True):
+        options = webdriver.FirefoxOptions()
+        options.binary_location = shutil.which("firefox-esr")
+        for flag in ["headless", "width=1280", "height=900"]:
+            options.add_argument(f"--{flag}")
+        options.set_preference("javascript.enabled", javascript)
+        options.set_preference("network.dns.localDomains", "rebound.example")
+        service = FirefoxService(shutil.which("geckodriver"), service_args=["--allow-system-access"], log_path=os.devnull)
+        super().__init__(service=service, options=options)
+
+    def console(self):
+        """Returns the errors of web pages since the last call. They include violations of the Content Security Policy."""
+        with self.context(self.CONTEXT_CHROME):
+            return self.execute_script("""
+                const entries = Services.console.getMessageArray();
+                Services.console.reset();
+                return entries
+                    .filter((entry) => entry instanceof Ci.nsIScriptError && entry.logLevel === entry.error)
+                    .filter((entry) => entry.sourceName.startsWith("http:"))
+                    .map((entry) => entry.message);""")
+
+
+Browser = {"chromium": Chromium, "firefox": Firefox}[os.environ.get("DASHBOARD_BROWSER", "chromium")]

@@ -1,16 +1,18 @@
-"""Drives Chromium through the dashboard of a real cluster. Run it with `make test-full ONLY=dashboard`.
+"""Drives a browser through the dashboard of a real cluster. Run it with `make test-full ONLY=dashboard`.
 
 The tests share one cluster, and each leaves it healthy. None may cause a console error that it does not expect.
 """
 
 import http.server
+import os
 import socket
 import threading
 import unittest
+from pathlib import Path
 
 from selenium.webdriver import ActionChains, Keys
 
-from harness import BIN, SUBNET, Browser, Cluster, Dashboard, suspended, until
+from harness import SUBNET, TIMEOUT_SECONDS, Browser, Cluster, Dashboard, suspended, until
 
 SECRET = "correct-horse-battery-staple"
 PAGES = ["", "topology", "nodes", "nodes/worker-1", "stacks", "services", "services/web", "services/web?view=versions",
@@ -25,7 +27,6 @@ class DashboardTest(unittest.TestCase):
         cls.cluster = cluster = Cluster()
         cls.addClassCleanup(cluster.down)
         cluster.up()
-        cluster.run(f"image pack {BIN}/bulkhead-probe -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve")
         cluster.run("secret create db-password -", stdin=SECRET)
         cluster.run(f"service create --name web --replicas 2 --secret db-password --env KEY={SECRET} --publish 8080:80 web:1")
         cls.dashboard = Dashboard(cluster)
@@ -122,6 +123,7 @@ class DashboardTest(unittest.TestCase):
         try:
             browser.open(first.link)
             browser.execute_script("localStorage.planted = 'yes'")
+            browser.record_announcements()
         finally:
             first.stop()
         with http.server.ThreadingHTTPServer(("127.0.0.1", first.port), Impostor) as server:
@@ -130,6 +132,7 @@ class DashboardTest(unittest.TestCase):
             server.shutdown()
         self.assertNotIn("forged", browser.text("body"))
         browser.until_shown("Stale since", "#connection")
+        self.assertEqual(len(browser.announcements("Stale since")), 1)
 
         second = Dashboard(self.cluster, f"--port {first.port}")
         self.addCleanup(second.stop)
@@ -211,8 +214,7 @@ class DashboardTest(unittest.TestCase):
         browser = self.open("security?view=certificates")
         old_root = until("the root", lambda: browser.text("#issuer"))
         # A suspended worker holds the rotation, so that the page shows it for long enough.
-        processes = self.cluster.json("dev status --filter name=worker-2")[0]["processes"]
-        with suspended(next(process["pid"] for process in processes if process["name"] == "bulkhead-worker")):
+        with suspended(self.cluster.pid("worker-2", "bulkhead-worker")):
             self.cluster.run("ca rotate --detach")
             until("a node that waits", lambda: "worker-2" in browser.text("tbody tr") and "not yet" in browser.text("tbody tr"))
             until("a node that is ahead", lambda: "yes" in browser.text("tbody tr:last-child"))
@@ -224,11 +226,15 @@ class DashboardTest(unittest.TestCase):
 
     def test_page_is_stale_without_a_quorum_and_recovers(self):
         browser = self.open("services")
+        browser.record_announcements()
         self.cluster.run("dev kill manager-1 manager-2")
         browser.until_shown("Stale since", "#stale")
+        age = browser.text("#stale time")
+        until("the notice to age", lambda: browser.text("#stale time") != age)
         self.assertIn("web", browser.text("table"))
         self.cluster.run("dev start manager-1 manager-2")
         until("the recovery", lambda: "Stale" not in browser.text("body") and "Live" in browser.text("#connection"))
+        self.assertEqual(len(browser.announcements("Stale since")), 1)
         self.assertFalse(browser.was_reloaded())
 
     def test_page_is_stale_while_the_cli_is_suspended_and_recovers(self):
@@ -237,6 +243,43 @@ class DashboardTest(unittest.TestCase):
             browser.until_shown("Stale since", "#connection")
         browser.until_shown("Live", "#connection")
         self.assertFalse(browser.was_reloaded())
+
+    def test_page_works_through_an_ssh_tunnel_and_outlasts_it(self):
+        browser, replicas = self.browser, self.replicas() + 1
+        with self.dashboard.tunnel() as (ssh, link):
+            browser.open(link)
+            page = browser.current_url + "services/web"
+            browser.open(page)
+            self.scale(browser, replicas)
+            browser.until_shown(f"web.{replicas}")
+            browser.open(page)
+            with suspended(ssh.pid):
+                browser.until_shown("Stale since", "#connection")
+            browser.until_shown("Live", "#connection")
+        browser.until_shown("Stale since", "#connection")
+        self.cluster.run(f"service scale web={replicas + 1}")
+        with self.dashboard.tunnel():
+            browser.until_shown(f"web.{replicas + 1}")
+            self.assertFalse(browser.was_reloaded())
+            self.open("")
+        browser.console()  # the failed connections
+
+    def test_console_reports_a_stylesheet_that_the_policy_blocks(self):
+        browser = self.open("")
+        browser.execute_script("document.head.insertAdjacentHTML('beforeend', '<link rel=stylesheet href=data:, >')")
+        until("the violation", lambda: any("style-src" in line for line in browser.console()))
+
+    def test_axe_finds_no_accessibility_violation(self):
+        axe = Path(os.environ["AXE_SCRIPT"]).read_text()
+        self.browser.set_script_timeout(TIMEOUT_SECONDS)
+        for path in [*PAGES, f"actions/scale/{self.cluster.run('service ls -q --filter name=web')}"]:
+            with self.subTest(path):
+                self.browser.get(self.dashboard.base + path)
+                until("the data", lambda: "Loading…" not in self.browser.text())
+                violations = self.browser.execute_script(axe + """;
+                    return window.axe.run({ preload: false, resultTypes: ["violations"] }).then(({ violations }) =>
+                        violations.map(({ id, nodes }) => `${id}: ${nodes[0].html}: ${nodes[0].failureSummary}`));""")
+                self.assertFalse(violations)
 
     def test_update_keeps_focus_and_input(self):
         browser = self.open("services")
@@ -276,7 +319,3 @@ class DashboardTest(unittest.TestCase):
         browser.until_shown("The number of replicas was changed")
         self.assertEqual(self.replicas(), replicas)
         self.assertEqual(browser.find("html").get_attribute("class"), "")
-
-
-if __name__ == "__main__":
-    unittest.main(verbosity=2)

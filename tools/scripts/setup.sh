@@ -3,7 +3,7 @@
 # `networks` adds the test dependencies: `ip` and `nft`, which create and partition the networks of chaos runs, and `newuidmap`,
 # for rootless clusters, `jq`, for the example provider, `openssl`, as an independent TLS client, `restic`, for backups, and `busybox`, for an image.
 # `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
-# `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
+# `package` adds the tools for `make package`, `lint` rustfmt and clippy, and `chromium` that browser with Selenium.
 # `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `docker-api`, `tuf`, `templates` and `fuzz` add the tools for those suites of `make test-full`,
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
 # `deployments`, `wordpress`, `ingress`, `backups` and `replication` do the same for their suites. `programs` adds mmdebstrap, which builds the image of that suite.
@@ -138,6 +138,7 @@ if [ "${1:-}" = replication ]; then # PostgreSQL and drbd-utils are only unpacke
     /usr/bin/python3 -c 'import psycopg2' 2>/dev/null || missing+=(python3-psycopg2)
 fi
 if [ "${1:-}" = monitoring ]; then
+    command -v strace >/dev/null || missing+=(strace)
     command -v strip >/dev/null || missing+=(binutils)
     if [ ! -x /usr/bin/prometheus ]; then
         missing+=(prometheus)
@@ -178,6 +179,18 @@ if [ "${1:-}" = fuzz ]; then # libFuzzer is written in C++
     command -v c++ >/dev/null || missing+=(g++)
 fi
 if [ "${1:-}" = dashboard ]; then
+    command -v firefox-esr >/dev/null || missing+=(firefox-esr)
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+    if [ ! -x /usr/sbin/sshd ]; then
+        missing+=(openssh-server)
+        # The package would start a server that listens on all addresses.
+        if [ -d /run/systemd/system ]; then
+            systemctl mask ssh.service
+            echo "setup: masked ssh.service; to use it, run: systemctl unmask ssh.service" >&2
+        fi
+    fi
+fi
+if [ "${1:-}" = chromium ]; then
     command -v chromium >/dev/null || missing+=(chromium)
     command -v chromedriver >/dev/null || missing+=(chromium-driver)
     /usr/bin/python3 -c 'import selenium' 2>/dev/null || missing+=(python3-selenium)

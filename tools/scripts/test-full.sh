@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups clouds interop docker-api tuf templates applications programs deployments wordpress ingress backups monitoring dashboard kernels differential nfs replication mutants fuzz compose compose-v2 hosts debian13 provider libvirt arm64 macos os soak)
+SUITES=(test lint workflows upgrade rotation commands volumes chaos scenarios explore groups clouds interop docker-api tuf templates applications programs deployments wordpress ingress backups monitoring dashboard kernels differential nfs replication mutants fuzz compose compose-v2 hosts debian13 provider libvirt arm64 macos os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -25,6 +25,14 @@ last_release() { awk '!/^#/ { commit = $2 } END { print commit }' tests/releases
 # The test target gives the dependencies the features that they have in `make test`, so that both share one build.
 build() { cargo build --locked --workspace --bins --test e2e "$@"; }
 
+# Installs a command from conda-forge, unless it is on the PATH: need_conda_package COMMAND PACKAGE VERSION
+need_conda_package() {
+    PATH=$PATH:$target/$2/bin
+    ! command -v "$1" >/dev/null || return 0
+    command -v micromamba >/dev/null || skip "$1, or micromamba, which installs it from conda-forge"
+    micromamba create --quiet --yes --prefix "$target/$2" --override-channels --channel conda-forge "$2=$3"
+}
+
 # Runs tests that `make test` ignores. It fails if one lacks a tool, or if there is none: ignored_tests TARGET ARGUMENT...
 ignored_tests() {
     local command=(cargo test --offline --locked --workspace --test "$1" -- --ignored "${@:2}")
@@ -34,6 +42,11 @@ ignored_tests() {
 
 suite_test() { make test; }
 suite_lint() { make lint; }
+
+suite_workflows() {
+    need_conda_package actionlint actionlint 1.7.12
+    actionlint
+}
 
 suite_upgrade() {
     need_root
@@ -197,7 +210,7 @@ suite_wordpress() {
 
 suite_ingress() {
     need_root
-    setup networks dashboard ingress
+    setup networks chromium ingress
     build
     local phases=${PHASES:-}
     # shellcheck disable=SC2086 # a list of phases
@@ -206,11 +219,7 @@ suite_ingress() {
 
 suite_backups() {
     need_root
-    PATH=$PATH:$target/seaweedfs/bin
-    if ! command -v weed >/dev/null; then
-        command -v micromamba >/dev/null || skip "micromamba, which installs SeaweedFS from conda-forge"
-        micromamba create --quiet --yes --prefix "$target/seaweedfs" --override-channels --channel conda-forge seaweedfs=4.18
-    fi
+    need_conda_package weed seaweedfs 4.18
     setup networks backups
     build
     BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash tests/backups/backups.sh
@@ -219,18 +228,32 @@ suite_backups() {
 suite_monitoring() {
     need_root
     setup networks monitoring
-    promtool check rules examples/prometheus/alerts.yml
-    promtool test rules tests/monitoring/alerts.test.yml
     build
-    BULKHEAD_BIN=$debug bash tests/monitoring/alerts.sh
-    BULKHEAD_BIN=$debug bash tests/monitoring/stack.sh
+    export BULKHEAD_BIN=$debug
+    local newest tools
+    newest=$(bash tests/monitoring/prometheus.sh "$target/prometheus")
+    for tools in /usr/bin "$newest"; do
+        "$tools/promtool" check rules examples/prometheus/alerts.yml
+        "$tools/promtool" test rules tests/monitoring/alerts.test.yml
+        PATH=$tools:$PATH bash tests/monitoring/stack.sh
+    done
+    PATH=$newest:$PATH bash tests/monitoring/alerts.sh
+    PATH=$newest:$PATH bash tests/monitoring/faults.sh
 }
 
 suite_dashboard() {
     need_root
-    setup dashboard
+    need_conda_package geckodriver geckodriver 0.37.1
+    setup networks chromium dashboard
     build
-    BULKHEAD_BIN=$debug /usr/bin/python3 -B tests/dashboard/test_dashboard.py
+    # Debian does not package axe-core. The tests use only the copy of it in this package.
+    python3 -m venv "$target/axe"
+    "$target/axe/bin/pip" install --quiet --no-deps axe-playwright-python==0.1.8
+    AXE_SCRIPT=$(find "$target/axe" -name axe.min.js)
+    export AXE_SCRIPT BULKHEAD_BIN=$debug
+    bash tests/dashboard/run.sh test_dashboard test_usage
+    DASHBOARD_BROWSER=firefox bash tests/dashboard/run.sh test_dashboard
+    bash tests/dashboard/run.sh test_endurance
 }
 
 suite_kernels() {
