@@ -188,6 +188,7 @@ impl ServiceRequest {
         let reported = report(current);
         let is_edited = |path: &str| at(&self.0, path) != at(&reported, path);
         let mut spec = current.clone();
+        scheduling::adopt_reported_parallelism(&mut spec);
         mounts::remove_anonymous(&reported, &self.0, &mut spec);
         for field in fields().filter(|field| is_edited(field.path)) {
             spec = field.changed(at(&self.0, field.path), &spec)?.unwrap_or(spec);

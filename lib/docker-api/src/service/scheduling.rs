@@ -39,20 +39,20 @@ pub(super) const FIELDS: &[Field] = &[
         "UpdateConfig",
         UPDATE,
         &["update"],
-        // Docker's defaults are another pace than none, so a client that sets them must cause a change.
-        |spec| {
-            spec.update
-                .filter(|policy| *policy != UpdatePolicy::default())
-                .map(read_update)
-                .into()
-        },
+        |spec| spec.update.filter(is_reported).map(read_update).into(),
         write_update,
     ),
     Field::new(
         "RollbackConfig",
         UPDATE,
         &["rollback"],
-        |spec| spec.rollback.or(spec.update).map(read_update).into(),
+        |spec| {
+            spec.rollback
+                .or(spec.update)
+                .filter(is_reported)
+                .map(read_update)
+                .into()
+        },
         write_rollback,
     ),
     Field::new(
@@ -202,6 +202,23 @@ fn in_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Returns whether `policy` sets anything. Docker's defaults are another pace than none, so they cannot stand for an empty one.
+fn is_reported(policy: &UpdatePolicy) -> bool {
+    *policy != UpdatePolicy::default()
+}
+
+/// Gives each reported policy whose batches can grow the parallelism that it is reported with.
+///
+/// Docker has no notation for growing batches, and takes an omitted parallelism as unlimited. A client that sends the reported
+/// number back may mean it as a limit, so it must take effect.
+pub(super) fn adopt_reported_parallelism(spec: &mut ServiceSpec) {
+    for policy in spec.update.iter_mut().chain(&mut spec.rollback) {
+        if is_reported(policy) && (policy.parallelism, policy.monitor_ms, policy.delay_ms) == (0, 0, 0) {
+            policy.parallelism = limits::UPDATE_PARALLELISM;
+        }
+    }
+}
+
 fn read_update(policy: UpdatePolicy) -> Value {
     let parallelism = match policy.parallelism {
         0 => limits::UPDATE_PARALLELISM,
@@ -217,7 +234,7 @@ fn read_update(policy: UpdatePolicy) -> Value {
         "Parallelism": parallelism,
         "Delay": nanos(policy.delay_ms),
         "FailureAction": failure_action,
-        "Monitor": nanos(in_millis(policy.monitor_period())),
+        "Monitor": nanos(policy.monitor_ms),
         "MaxFailureRatio": f64::from(policy.max_failure_permille) / 1_000.0,
         "Order": if policy.start_first { "start-first" } else { "stop-first" },
     })
@@ -300,7 +317,11 @@ fn write_restart(value: &Value, spec: &mut ServiceSpec) -> Written {
 /// Fills in the policies that a reported spec omits.
 pub(crate) fn insert_defaults(document: &mut Value) {
     let is_job = entries(&document["Mode"]).any(|(mode, _)| mode.ends_with("Job"));
-    let policy = Value::from((!is_job).then(|| read_update(UpdatePolicy::default())));
+    let policy = UpdatePolicy {
+        monitor_ms: in_millis(limits::UPDATE_MONITOR),
+        ..UpdatePolicy::default()
+    };
+    let policy = Value::from((!is_job).then(|| read_update(policy)));
     for (path, default) in [
         ("UpdateConfig", policy.clone()),
         ("RollbackConfig", policy),

@@ -2,7 +2,8 @@ use std::net::Ipv4Addr;
 
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
-    Config, HealthCheck, HttpCheck, Network, Secret, SecretReference, Service, ServiceVersion, VolumeMount,
+    Config, HealthCheck, HttpCheck, Network, Secret, SecretReference, Service, ServiceVersion, UpdatePolicy,
+    VolumeMount,
 };
 
 use super::*;
@@ -299,6 +300,61 @@ fn update_keeps_what_docker_cannot_express() {
         }
     }
     assert_eq!(rejected, ["Image", "Ports", "Test"]);
+}
+
+/// Returns a spec from a native client, with `policy` for updates and rollbacks.
+fn with_policies(policy: UpdatePolicy) -> ServiceSpec {
+    ServiceSpec {
+        update: Some(policy),
+        rollback: Some(policy),
+        ..effect(example_spec())
+    }
+}
+
+#[test]
+fn dockers_default_pace_takes_effect_on_a_policy_without_a_pace() {
+    for (order, start_first) in [("stop-first", false), ("start-first", true)] {
+        let unpaced = UpdatePolicy {
+            start_first,
+            ..Default::default()
+        };
+        let current = with_policies(unpaced);
+        for monitor_ms in [0, 5_000] {
+            let written = json!({ "Parallelism": 1, "Monitor": nanos(monitor_ms), "Order": order });
+            let updated = |path: &str| update(&current, path, written.clone()).expect("valid");
+            let expected = Some(UpdatePolicy {
+                parallelism: 1,
+                monitor_ms,
+                ..unpaced
+            });
+            assert_eq!(updated("UpdateConfig").update, expected, "{written}");
+            assert_eq!(updated("RollbackConfig").rollback, expected, "{written}");
+        }
+    }
+}
+
+#[test]
+fn reported_policy_that_is_sent_back_changes_only_growing_batches() {
+    let policy = |parallelism, delay_ms, start_first| UpdatePolicy {
+        parallelism,
+        delay_ms,
+        start_first,
+        ..Default::default()
+    };
+    for (before, after) in [
+        (policy(0, 0, false), policy(0, 0, false)),
+        (policy(0, 7, true), policy(0, 7, true)),
+        (policy(2, 0, true), policy(2, 0, true)),
+        (policy(0, 0, true), policy(1, 0, true)),
+    ] {
+        let (current, expected) = (with_policies(before), with_policies(after));
+        let reported = report(&current);
+        assert_eq!(report(&expected), reported);
+        assert_eq!(
+            parse(&reported).and_then(|same| same.apply_to(&current)),
+            Ok(expected)
+        );
+    }
 }
 
 #[test]
