@@ -408,6 +408,7 @@ impl ClusterJoiner<'_> {
                     addresses: request.addresses,
                     name: requested.or_else(|| config.name.clone()).unwrap_or_default(),
                     require_name: request.require_name,
+                    accepts_restores: request.accepts_restores,
                     description: self.node.description.clone(),
                     listen: String::new(),
                     advertise: request.advertise,

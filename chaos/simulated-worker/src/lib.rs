@@ -93,6 +93,7 @@ impl SimulatedWorker {
         let joined = loop {
             let enrollment = JoinOptions {
                 require_name: false,
+                accepts_restores: false,
                 join_token: join_token.parse()?,
                 addresses: managers[..1].to_vec(),
                 role: Role::Worker,

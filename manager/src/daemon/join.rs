@@ -102,6 +102,7 @@ pub(super) fn build_enrollment(daemon: &ManagerDaemon, request: JoinRequest) -> 
         advertise: addresses.advertise,
         name: request.name,
         require_name: request.require_name,
+        accepts_restores: false,
     })
 }
 

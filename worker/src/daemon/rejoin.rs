@@ -124,6 +124,7 @@ pub(super) async fn enroll(
         // Under another name, the worker would leave its volumes behind.
         name: name.clone(),
         require_name: true,
+        accepts_restores: false,
         description: member.node.description.clone(),
         listen: String::new(),
         advertise: String::new(),

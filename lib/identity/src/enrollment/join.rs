@@ -71,6 +71,8 @@ pub struct JoinOptions {
     pub name: String,
     /// Whether the join fails if the preferred node name is taken. Otherwise the cluster chooses a similar name.
     pub require_name: bool,
+    /// For a worker, whether it waives the permits of restores once it has joined. It is not sent to the cluster.
+    pub accepts_restores: bool,
 }
 
 /// The result of a successful join.

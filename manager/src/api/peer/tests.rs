@@ -52,6 +52,7 @@ async fn enroll_manager(
     let root = &manager.bundle.ders()[0];
     let request = JoinOptions {
         require_name: false,
+        accepts_restores: false,
         join_token: JoinToken::new(root, secret),
         addresses: vec![manager.address.clone()],
         role: Role::Manager,

@@ -130,7 +130,7 @@ fn to_join_request(request: &JoinOptions) -> JoinRequest {
         advertise: request.advertise.clone(),
         name: request.name.clone(),
         require_name: request.require_name,
-        ..JoinRequest::default()
+        accepts_restores: request.accepts_restores,
     }
 }
 

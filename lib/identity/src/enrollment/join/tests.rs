@@ -160,6 +160,7 @@ impl Clock for SteppingClock {
 fn request(addresses: &[&str], join_token: JoinToken) -> JoinOptions {
     JoinOptions {
         require_name: false,
+        accepts_restores: false,
         join_token,
         addresses: addresses.iter().map(|&address| address.to_owned()).collect(),
         role: Role::Worker,
@@ -375,11 +376,15 @@ async fn join_that_awaits_approval_survives_node_restart() {
         }
         String::new()
     };
+    let options = JoinOptions {
+        accepts_restores: true,
+        ..request(&[&address], manager.join_token())
+    };
     // The process exits while it waits.
     let detail = tokio::select! {
         biased;
         detail = waits => detail,
-        ended = enroll(request(&[&address], manager.join_token()), &attempts, &clock, send) => {
+        ended = enroll(options, &attempts, &clock, send) => {
             panic!("it waits: {ended:?}")
         }
     };
@@ -400,6 +405,7 @@ async fn join_that_awaits_approval_survives_node_restart() {
     *manager.waits.lock().expect("waits") = 1;
     let attempts = JoinAttemptStore::persistent(&file);
     let pending = attempts.pending().expect("the join resumes");
+    assert!(pending.accepts_restores);
     let join_token = pending.join_token.parse().expect("a join token");
     let addresses: Vec<&str> = pending.addresses.iter().map(String::as_str).collect();
     let (send, _steps) = mpsc::channel(64);
