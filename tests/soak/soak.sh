@@ -16,7 +16,9 @@ readonly NODES=(manager-1 manager-2 manager-3 worker-1 worker-2)
 readonly SURVIVORS=(manager-1 manager-2 worker-1)
 # The audit log and its archive grow until they have this many records. The Raft log and the event history are shorter.
 readonly RETAINED_WRITES=32000
-readonly WRITES_PER_ROUND=400
+# The event history keeps the objects of the last 16,384 changes. It grows until those of the rounds have replaced the much smaller
+# secrets that filled it, which must happen in the first third of the run, even if a round takes two minutes.
+readonly WRITES_PER_ROUND=1200
 readonly WRITERS=20
 # Releases repeat, because nodes cache layers for an hour, and the manifests of 256 images. That growth would hide a leak.
 readonly RELEASES=8
