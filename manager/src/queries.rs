@@ -138,12 +138,17 @@ pub(crate) fn is_update_in_progress(service: &Service) -> bool {
     )
 }
 
+/// Returns whether the result of the service's update is not final: it is in progress, or is monitored after its end.
+pub(crate) fn is_update_fallible(service: &Service) -> bool {
+    is_update_in_progress(service) || service.is_monitored_after_update()
+}
+
 /// Returns the specs that a service's tasks run with or may start with: the current spec, those of its live
-/// tasks, and the rollback target of an unfinished update.
+/// tasks, and those to which an update or a deployment returns for as long as it can fail.
 pub fn active_specs<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a ServiceSpec> {
     let live = state.users_of::<Task>(service).filter(|task| task.is_live());
     let mut numbers: BTreeSet<u64> = live.map(|task| task.spec_version).collect();
-    let rollback = rollback_target(service).filter(|_| is_update_in_progress(service));
+    let rollback = rollback_target(service).filter(|_| is_update_fallible(service));
     numbers.extend(
         service
             .versions
@@ -152,7 +157,13 @@ pub fn active_specs<'a>(state: &'a State, service: &'a Service) -> impl Iterator
             .chain(rollback)
             .map(|version| version.number),
     );
-    numbers.into_iter().filter_map(|number| service.spec(number))
+    let previous = service
+        .fallible_revision()
+        .and_then(|part| part.previous.as_ref());
+    numbers
+        .into_iter()
+        .filter_map(|number| service.spec(number))
+        .chain(previous)
 }
 
 /// Returns the spec that a task was created from, or `None` if that version no longer exists.

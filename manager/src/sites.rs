@@ -110,7 +110,7 @@ pub(crate) fn has_routes(service: &Service) -> bool {
 }
 
 /// Returns the spec that the service returns to if the deployment in progress fails.
-pub(crate) fn previous_spec(service: &Service) -> Option<&ServiceSpec> {
+fn previous_spec(service: &Service) -> Option<&ServiceSpec> {
     service.open_revision()?.previous.as_ref()
 }
 

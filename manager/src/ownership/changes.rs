@@ -239,7 +239,7 @@ impl TransactionOwnershipCheck<'_> {
                     "publish another port, or have an administrator remove the grant, which `bulkhead grant ls` shows"
                 }
                 PortOwner::OtherStack => {
-                    "publish another port; a port is free once no task and no unfinished update uses it"
+                    "publish another port; a port is free once no task uses it and no update or deployment can roll back to it, which can take 5 s after one has succeeded"
                 }
             };
             return Err(Code::InUse.to_status(

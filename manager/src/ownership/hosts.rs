@@ -15,7 +15,6 @@ use tonic::Status;
 use super::ports::{PortOwner, reserved_ports};
 use crate::plan::written;
 use crate::queries::active_specs;
-use crate::sites::{has_routes, previous_spec};
 
 /// What a service wants, but its stack does not own. The messages name no other stack, and none of its host names.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +31,7 @@ impl SiteConflict {
     pub(super) fn status(&self, service: &str) -> Status {
         let hint = match self {
             Self::Host(_) => {
-                "use another host name; a name is free once no task and no unfinished deployment has a route for it"
+                "use another host name; a name is free once no task has a route for it and no update or deployment can roll back to it, which can take 5 s after one has succeeded"
             }
             Self::TakenPort(..) => {
                 "routes use the ports 80 and 443 of every worker; `bulkhead service ls` and `bulkhead grant ls` show who has them"
@@ -45,19 +44,13 @@ impl SiteConflict {
     }
 }
 
-/// Returns the specs whose routes and ports a service holds.
-pub(crate) fn held_specs<'a>(
-    state: &'a State,
-    service: &'a Service,
-) -> impl Iterator<Item = &'a ServiceSpec> {
-    active_specs(state, service).chain(previous_spec(service))
-}
-
-/// Returns the held specs of all services that have a route in them.
+/// Returns the active specs of all services that have a route in them.
 pub(crate) fn routed_specs(state: &State) -> impl Iterator<Item = &ServiceSpec> {
-    let services = state.services().filter(|service| has_routes(service));
+    let services = state
+        .services()
+        .filter(|service| service.retained_specs().any(|spec| !spec.ingress.is_empty()));
     services
-        .flat_map(|service| held_specs(state, service))
+        .flat_map(|service| active_specs(state, service))
         .filter(|spec| !spec.ingress.is_empty())
 }
 
@@ -123,7 +116,7 @@ fn find_taken_site_port(state: &State, stack: &str) -> Option<SiteConflict> {
             .services()
             .filter(|service| service.retained_specs().any(may_publish));
         let port = services
-            .flat_map(|service| held_specs(state, service))
+            .flat_map(|service| active_specs(state, service))
             .find_map(ServiceSpec::published_site_port)?;
         Some(SiteConflict::TakenPort(port, PortOwner::OtherStack))
     })

@@ -28,7 +28,7 @@ use crate::controllers::scheduler::SchedulerCache;
 use crate::ownership::hosts::find_conflict;
 use crate::ownership::ports::find_taken_port;
 use crate::plan::{AtomicChangeSet, ControllerPlan, written};
-use crate::queries::is_update_in_progress;
+use crate::queries::{is_update_fallible, is_update_in_progress};
 use crate::stack_limits;
 use crate::volumes::anonymous;
 use crate::wall_clock::ObservedTime;
@@ -105,7 +105,7 @@ pub(crate) fn plan(
     if service.removing {
         return service_removal::plan(cache, service, dirty, time);
     }
-    if known.is_none() && (is_update_in_progress(service) || service.is_monitored_after_update()) {
+    if known.is_none() && is_update_fallible(service) {
         *dirty = ReplicaSlotsToReconcile::all();
     }
     let slots = collect_slots(cache, service, dirty);

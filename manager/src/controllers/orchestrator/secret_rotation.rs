@@ -9,7 +9,7 @@ use bulkhead_raft::state::{ObjectKey, State};
 
 use super::{deployment, revision};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
-use crate::queries::is_update_in_progress;
+use crate::queries::is_update_fallible;
 
 /// A replaced secret or config, and the id of its successor.
 #[derive(Debug, Clone, Copy)]
@@ -124,7 +124,7 @@ fn with_new_value(
         kept.extend(service.versions.last().map(|version| version.number));
     }
     // An update in progress may have to roll back to the value that worked.
-    let may_roll_back = is_update_in_progress(service) || service.is_monitored_after_update();
+    let may_roll_back = is_update_fallible(service);
     kept.extend(
         rollback_target(service)
             .filter(|_| may_roll_back)

@@ -4,9 +4,9 @@ use bulkhead_proto::Code;
 use bulkhead_proto::backup::{BackupSettings, HOUR_MS, job_specs};
 use bulkhead_proto::wire::change::Change;
 use bulkhead_proto::wire::{
-    Cluster, Dependency, DependencyState, DeployStackRequest, DesiredState, HealthCheck, PublishedPort,
-    RestartCondition, RestartPolicy, RevisionState, Service, ServiceSpec, Task, TaskState, TaskStatus,
-    UpdateServiceRequest, UpdateState, UpdateStatus, VolumeMount,
+    Cluster, Dependency, DependencyState, DeployStackRequest, DesiredState, HealthCheck, IngressRoute,
+    PublishedPort, RestartCondition, RestartPolicy, RevisionState, Service, ServiceSpec, Task, TaskState,
+    TaskStatus, UpdateServiceRequest, UpdateState, UpdateStatus, VolumeMount,
 };
 use bulkhead_raft::state::{State, create, current_spec, replace};
 
@@ -657,4 +657,45 @@ fn failed_deployment_does_not_undo_the_late_rollback_of_the_update_before_it() {
             .image_id[0],
         1
     );
+}
+
+#[test]
+fn released_port_or_host_name_is_free_only_when_nothing_can_roll_back_to_it() {
+    let route: fn(&mut ServiceSpec) = |spec| {
+        spec.ingress.push(IngressRoute {
+            host: "a.localhost".into(),
+            port: 80,
+            ..Default::default()
+        });
+    };
+    let port: fn(&mut ServiceSpec) = publish;
+    // A change of only the routes adds no spec version.
+    for (claim, image_name) in [(port, "web:1"), (route, "web:1"), (route, "web:2")] {
+        let mut state = state([image(1, "web:1"), image(2, "web:2")]);
+        let mut first = checked_stack(5, &["app"], "web:1");
+        claim(&mut first.services[0]);
+        commit(&mut state, &first);
+        lead(&mut state);
+        let mut other = request(7, first.services);
+        other.stack = "blog".into();
+        (other.services[0].stack, other.services[0].name) = ("blog".into(), "blog_app".into());
+        let assert_taken = |state: &State| {
+            let status = deploy(state, &other).expect_err("a rollback needs it");
+            assert_error(&status, Code::InUse, "outside of its stack", "can roll back");
+        };
+
+        commit(&mut state, &checked_stack(6, &["app"], image_name));
+        end_update(&mut state, "shop_app", UpdateState::Completed, 0);
+        assert_taken(&state);
+        lead(&mut state);
+        assert_eq!(results(&state, "shop_app"), [RevisionState::Succeeded; 2]);
+        assert_taken(&state);
+        lead_at(&mut state, 5_009);
+        deploy(&state, &other).expect("the revision is final");
+
+        if service(&state, "shop_app").versions.len() > 1 {
+            end_update(&mut state, "shop_app", UpdateState::Completed, 9_000);
+            assert_taken(&state);
+        }
+    }
 }
