@@ -444,6 +444,13 @@ async fn cluster_problem(managers: &mut ManagerClients, stack: &str) -> Option<S
         {
             return Some(format!("the update of {} has not finished", spec.name));
         }
+        // A fault would otherwise count as a failure of the deployment.
+        if item
+            .of::<Service>()
+            .is_some_and(Service::is_monitored_after_update)
+        {
+            return Some(format!("the monitor period of {} has not ended", spec.name));
+        }
     }
     let mut services = members(&listed, stack).into_iter();
     let (item, spec) =

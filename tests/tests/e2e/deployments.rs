@@ -7,6 +7,8 @@ use bulkhead_client::stack::{LoadOptions, LoadedStack, PlanOptions};
 use bulkhead_client::{Client, ClientConfig, Unattended};
 use bulkhead_proto::wire::{Service, UpdateState};
 use bulkhead_tests::{DEFAULT_TIMEOUT, TestCluster, bin_dir, eventually, has_root, has_tool, text};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 /// Writes a stack file with the service `web`.
 pub(crate) fn write_stack(cluster: &TestCluster, service: &str) {
@@ -237,6 +239,34 @@ fn failed_migration_keeps_the_old_version_and_a_rollback_restores_a_revision() {
     );
     cluster.ok("stack deploy --prune shop");
     assert_eq!(cluster.list("service ls").len(), 1);
+}
+
+#[test]
+fn crash_of_an_added_service_after_the_success_rolls_back_the_stack() {
+    if !has_root() || !has_tool("busybox") {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.ok("image pack /bin/busybox -t busybox:1");
+    let common = "image: 'busybox:1', entrypoint: [/bin/busybox, sleep, 1d], stop_grace_period: 1s, restart: always, \
+                  healthcheck: {test: [CMD, /bin/busybox, 'true'], interval: 1s}";
+    write_stack(&cluster, common);
+    cluster.ok("stack deploy shop");
+    let content = format!("services: {{web: {{{common}, environment: [V=2]}}, added: {{{common}}}}}");
+    fs::write(cluster.directory().join("compose.yaml"), content).expect("write the stack file");
+    cluster.ok("stack deploy shop");
+
+    let pid = cluster.pids("shop_added").into_values().next().expect("a task");
+    kill(Pid::from_raw(i32::try_from(pid).expect("a pid")), Signal::SIGKILL).expect("the task runs");
+    eventually("the status reports both services", || {
+        let status = cluster.run("--format json status").out;
+        let codes = ["ServiceUpdatePaused", "ServiceRolledBack"];
+        codes
+            .iter()
+            .all(|code| status.contains(code))
+            .then_some(())
+            .ok_or(status)
+    });
 }
 
 #[test]

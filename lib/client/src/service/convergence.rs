@@ -195,27 +195,30 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
         .open_revision()
         .is_some_and(|part| part.number == seen.revision);
     let update = service.update.unwrap_or_default();
+    // A paused first spec has no tasks to replace, so it does not hold up a change that keeps it, such as scaling.
+    let keeps_first_spec = spec_number == 1 && seen.change == KnownChange::AfterSpec(1);
     let verdict = match update.state() {
         _ if service.removing => ConvergenceState::Waiting { pending: None },
-        UpdateState::Paused => ConvergenceState::Paused(update.message),
+        UpdateState::Paused if !keeps_first_spec => ConvergenceState::Paused(update.message),
         UpdateState::RolledBack if is_rollback_new => ConvergenceState::RolledBack(update.message),
         UpdateState::Updating => {
             seen.updating = true;
             ConvergenceState::Waiting { pending }
         }
         _ if spec.schedule.is_some() => ConvergenceState::Converged, // runs on its schedule
-        UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => match &summary.failing
-        {
-            Some(failing) => ConvergenceState::Failing(failing),
-            // The global service's nodes have not been counted yet, or there are none.
-            None if spec.global && spec.replicas == 0 => ConvergenceState::Waiting { pending: Some(0) },
-            None if !is_stable || summary.has_surplus => ConvergenceState::Waiting { pending },
-            None if summary.settled == spec.replicas => ConvergenceState::Converged,
-            None if summary.settled.saturating_add(summary.postponed) == spec.replicas => {
-                ConvergenceState::Postponed
+        UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack | UpdateState::Paused => {
+            match &summary.failing {
+                Some(failing) => ConvergenceState::Failing(failing),
+                // The global service's nodes have not been counted yet, or there are none.
+                None if spec.global && spec.replicas == 0 => ConvergenceState::Waiting { pending: Some(0) },
+                None if !is_stable || summary.has_surplus => ConvergenceState::Waiting { pending },
+                None if summary.settled == spec.replicas => ConvergenceState::Converged,
+                None if summary.settled.saturating_add(summary.postponed) == spec.replicas => {
+                    ConvergenceState::Postponed
+                }
+                None => ConvergenceState::Waiting { pending },
             }
-            None => ConvergenceState::Waiting { pending },
-        },
+        }
     };
     let runs = seen.must_complete
         && summary

@@ -155,6 +155,10 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
             Ok(next) => {
                 let mut new = with_deferred_settings(service);
                 new.removing = part.is_pruned;
+                let is_added = part.previous.is_none() && service.update.is_none();
+                if matches!(next, Next::Succeed) && monitored_until != 0 && is_added {
+                    new.update = update::monitor_first_version(state, service, now_ms);
+                }
                 edit_revision(&mut new, |part| {
                     part.is_held = false;
                     part.deferred = None;
@@ -232,7 +236,7 @@ fn relies_on_health(state: &State, service: &Service) -> bool {
     current_spec(service).is_some_and(|spec| update::is_health_conclusive(state, service, spec))
 }
 
-/// Returns whether a ready service has yet to stay up, so that nothing may be pruned. A new service has no update to monitor.
+/// Returns whether a ready service has yet to stay up, so that nothing may be pruned. A new service has no update yet.
 fn is_in_monitor_period(state: &State, service: &Service, now_ms: i64) -> bool {
     let is_recent = |task: &Task| {
         let deadline = update::monitor_deadline(task, &UpdatePolicy::default());

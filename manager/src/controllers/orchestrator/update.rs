@@ -120,6 +120,7 @@ impl<'a> MonitorStatus<'a> {
 pub(super) fn rollback_failed(failed: wire::UpdateStatus, reason: &str) -> wire::UpdateStatus {
     wire::UpdateStatus {
         message: format!("{}; cannot roll back: {reason}", failed.message),
+        has_failed_late: failed.has_failed_late,
         ..status(UpdateState::Paused, String::new(), failed.since)
     }
 }
@@ -255,6 +256,23 @@ pub(super) fn plan(
         update.renew = outdated.take(free).collect();
     }
     update
+}
+
+/// Returns the status that monitors the first tasks of a new service like those of a completed update, if only their health
+/// checks have proved them.
+pub(super) fn monitor_first_version(
+    state: &State,
+    service: &wire::Service,
+    now_ms: i64,
+) -> Option<wire::UpdateStatus> {
+    let spec = current_spec(service).filter(|spec| spec.schedule.is_none())?;
+    let policy = policy(service, spec);
+    (is_health_conclusive(state, service, spec) && !continues_on_failure(&policy)).then(|| {
+        wire::UpdateStatus {
+            monitored_until: now_ms.saturating_add(millis(policy.monitor_period())),
+            ..status(UpdateState::Completed, String::new(), now_ms)
+        }
+    })
 }
 
 /// Waits for the end of the monitor period that follows an update, and then makes its result final. If that end

@@ -130,6 +130,22 @@ fn service_does_not_count_as_converged_while_its_update_is_running_or_paused() {
 }
 
 #[test]
+fn scaling_a_new_service_that_has_crashed_once_waits_for_its_replicas() {
+    for (settled, expected) in [(1, WAITING), (2, ConvergenceState::Converged)] {
+        let summary = ServiceProgress {
+            settled,
+            is_health_conclusive: true,
+            ..running(2, UpdateState::Paused)
+        };
+        let mut seen = ServiceWatcher {
+            change: KnownChange::AfterSpec(1),
+            ..Default::default()
+        };
+        assert_eq!(evaluate(&summary, &mut seen, Instant::now()).verdict, expected);
+    }
+}
+
+#[test]
 fn rollback_is_an_error_only_if_it_follows_the_callers_change() {
     use KnownChange::{AfterSpec, NoUpdate, StartedUpdate};
     // The rollback has added the newest spec, whose number is 1.

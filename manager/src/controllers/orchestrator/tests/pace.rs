@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use bulkhead_proto::wire::{
-    Cluster, FailureAction, HealthCheck, ServiceSpec, Task, TaskState, UpdatePolicy, UpdateState,
+    Cluster, FailureAction, HealthCheck, RevisionState, ServiceSpec, StackRevision, Task, TaskState,
+    UpdatePolicy, UpdateState,
 };
 use proptest::prelude::*;
 
@@ -23,8 +24,8 @@ fn new_spec(replicas: u32, has_check: bool, policy: UpdatePolicy) -> ServiceSpec
     }
 }
 
-fn updating(feature_version: u32, spec: ServiceSpec) -> TestCluster {
-    let mut cluster = TestCluster::with_service(3, TestCluster::spec(spec.replicas, "old"));
+fn running(feature_version: u32, spec: ServiceSpec) -> TestCluster {
+    let mut cluster = TestCluster::with_service(3, spec);
     cluster.commit(|step| {
         step.create(Cluster {
             id: vec![0xC1; 16],
@@ -34,6 +35,11 @@ fn updating(feature_version: u32, spec: ServiceSpec) -> TestCluster {
         });
     });
     cluster.run(10);
+    cluster
+}
+
+fn updating(feature_version: u32, spec: ServiceSpec) -> TestCluster {
+    let mut cluster = running(feature_version, TestCluster::spec(spec.replicas, "old"));
     cluster.requires_successors = true;
     cluster.revise(spec);
     cluster
@@ -131,6 +137,42 @@ fn any_leader_applies_the_failure_action_to_a_crash_in_the_rest_of_the_monitor_p
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn added_service_fails_its_deployment_only_by_a_crash_in_the_monitor_period(
+        action in prop::sample::select(vec![FailureAction::Unspecified, FailureAction::Rollback, FailureAction::Continue]),
+        after_ms in prop_oneof![0..MONITOR_MS, Just(MONITOR_MS)],
+        (has_crashed_before, has_new_leader) in any::<(bool, bool)>(),
+    ) {
+        let policy = UpdatePolicy { failure_action: action.into(), ..Default::default() };
+        let mut cluster = running(2, new_spec(2, true, policy));
+        if has_crashed_before {
+            cluster.observe(&cluster.latest_task(1), TaskState::Failed);
+            cluster.run(20);
+        }
+        let mut added = cluster.service().expect("created");
+        added.revisions.push(StackRevision { number: 1, member_count: 1, spec_version: 1, ..Default::default() });
+        cluster.commit(|step| step.replace(added));
+        cluster.settle();
+        cluster.now_ms += after_ms;
+        cluster.settle();
+        let result = |cluster: &TestCluster| cluster.service().expect("created").revisions[0].state();
+        prop_assert_eq!(result(&cluster), RevisionState::Succeeded);
+
+        if has_new_leader {
+            cluster.queue = WorkQueue::default();
+        }
+        cluster.observe(&cluster.latest_task(2), TaskState::Failed);
+        cluster.run(40);
+        let fails = action != FailureAction::Continue && after_ms < MONITOR_MS;
+        prop_assert_eq!(result(&cluster), if fails { RevisionState::Failed } else { RevisionState::Succeeded });
+        let status = cluster.service().and_then(|service| service.update).unwrap_or_default();
+        prop_assert_eq!(
+            (status.state() == UpdateState::Paused, status.has_failed_late, status.monitored_until),
+            (fails, fails, 0)
+        );
+        prop_assert_eq!(cluster.running().len(), 2, "the restart policy still applies");
+    }
 
     #[test]
     fn configured_pace_is_obeyed_exactly(

@@ -41,6 +41,8 @@ pub(crate) struct UpdateProgress {
     up_to_date: BTreeSet<u64>,
     /// If the update monitors responses: the version that it replaces, and when it began.
     origin: Option<(u64, i64)>,
+    /// The time from which failures count. A new service may have restarted before it became ready, such as to wait for its database.
+    failures_since: i64,
     queued: BTreeSet<u32>,
     proved: BTreeSet<u32>,
     /// The slots that are not queued, and that affect the update or may have a deadline.
@@ -51,12 +53,18 @@ impl UpdateProgress {
     /// Creates the progress of a service whose slots have not been observed yet.
     pub(crate) fn new(service: &Service) -> Self {
         let replaced = rollback_target(service).filter(|_| monitors_responses(service));
+        let latest_version = service.versions.last().map_or(0, |version| version.number);
+        let first_start = service
+            .update
+            .as_ref()
+            .filter(|update| latest_version == 1 && update.monitored_until != 0);
         Self {
-            latest_version: service.versions.last().map_or(0, |version| version.number),
+            latest_version,
             up_to_date: revision::up_to_date_versions(service),
             origin: replaced
                 .zip(service.update.as_ref())
                 .map(|(version, update)| (version.number, update.since)),
+            failures_since: first_start.map_or(i64::MIN, |update| update.since),
             queued: BTreeSet::new(),
             proved: BTreeSet::new(),
             open: BTreeMap::new(),
@@ -127,7 +135,12 @@ impl UpdateProgress {
         let Some(latest_task) = tasks.last() else {
             return SlotPhase::Replacing;
         };
-        let is_failed = |task: &&&Task| task.spec_version == self.latest_version && has_failed(task, spec);
+        let is_failed = |task: &&&Task| {
+            let written_at = task.meta.as_ref().map_or(0, |meta| meta.updated_at);
+            task.spec_version == self.latest_version
+                && has_failed(task, spec)
+                && written_at >= self.failures_since
+        };
         if let Some(failed) = tasks.iter().find(is_failed) {
             return SlotPhase::Failed(format!("replica {} {}", failed.slot, describe(failed)));
         }
