@@ -768,6 +768,30 @@ fn node_keeps_the_list_of_local_files_outside_the_volume_until_that_is_removed()
 }
 
 #[test]
+fn volume_is_not_removed_while_a_start_waits_to_use_it() {
+    use rustix::process::{Pid, Signal, kill_process};
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let mut spec = node.spec("web", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
+    spec.volumes = vec![at(Some("data"), "/data")];
+    // The launcher reads both requests before it starts the task.
+    let launcher = Pid::from_raw(node.launcher_pid().cast_signed()).unwrap();
+    kill_process(launcher, Signal::STOP).unwrap();
+    let start = node.send(Request::Start(Box::new(spec)), &[]);
+    let removal = node.send(
+        Request::RemoveVolume {
+            volume: volume("data"),
+        },
+        &[],
+    );
+    kill_process(launcher, Signal::CONT).unwrap();
+    assert_eq!(node.reply(removal).unwrap_err().code, LauncherErrorCode::Busy);
+    node.reply(start).unwrap();
+}
+
+#[test]
 fn image_volume_inside_a_volume_is_created_if_missing() {
     if !has_root() {
         return;

@@ -39,12 +39,6 @@ impl LauncherServer {
         Ok(false)
     }
 
-    /// Returns whether a task waits for a snapshot of a volume.
-    pub(super) fn is_snapshot_pending(&self, volume: &VolumeId) -> bool {
-        let mut mounts = self.pending_starts.iter().flat_map(|start| &start.spec.volumes);
-        mounts.any(|mount| mount.snapshot && mount.volume.as_ref() == Some(volume))
-    }
-
     /// Creates the anonymous volume `name`, and starts the process that makes it a snapshot.
     pub(super) fn spawn_snapshotter(
         &mut self,

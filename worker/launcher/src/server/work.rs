@@ -102,7 +102,7 @@ impl LauncherServer {
         };
         // The tasks of a frozen copy can exit only once it is detached.
         let is_frozen = matches!(self.replicas.observe(id), Ok(Some(copy)) if copy.is_frozen);
-        if !is_frozen && (self.tasks.values().any(uses) || self.is_snapshot_pending(id)) {
+        if !is_frozen && (self.tasks.values().any(uses) || self.has_pending_user(id)) {
             return Err(LauncherError::busy("a task uses this volume"));
         }
         if self.jobs.is_formatting(&StorageJobTarget::Volume(id.to_string())) {
@@ -112,6 +112,16 @@ impl LauncherServer {
             return self.detach_replica(id, ReplicaJob::Remove, Some(requester));
         }
         self.discard_detached(id, Some(requester))
+    }
+
+    /// Returns whether a start or a copy waits to use a volume. It would create the volume again after a removal.
+    fn has_pending_user(&self, volume: &VolumeId) -> bool {
+        let mut mounts = self.pending_starts.iter().flat_map(|start| &start.spec.volumes);
+        mounts.any(|mount| mount.volume.as_ref() == Some(volume))
+            || self
+                .pending_copies
+                .iter()
+                .any(|copy| copy.volume == volume.as_str())
     }
 
     pub(super) fn name_volume(&mut self, id: &TaskId, index: usize, volume: &VolumeId) -> HandlerResult {

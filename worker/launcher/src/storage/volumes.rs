@@ -281,6 +281,8 @@ impl VolumeStore {
         self.remove_empty_ledger(name)?;
         // An interrupted removal or creation leaves no `root`.
         safe_fs::ignore_not_found(fs::remove_dir(path.join("root")))?;
-        fs::remove_dir(path)
+        fs::remove_dir(path)?;
+        // The worker forgets the volume's name next, so a power cut must not bring the volume back.
+        fs::File::open(&self.directory)?.sync_all()
     }
 }
