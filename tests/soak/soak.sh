@@ -177,8 +177,8 @@ is_healthy() {
 measure() {
     local node name pid
     for node in "${NODES[@]}"; do
-        # A file can disappear while it is counted. Workers keep the names of removed volumes: see docs/known-issues.md.
-        { find "$BULKHEAD_DEV_DIR/$node/data" -xdev -name trust-volumes -prune -o -printf '%k\n' || true; } |
+        # A file can disappear while it is counted.
+        { find "$BULKHEAD_DEV_DIR/$node/data" -xdev -printf '%k\n' || true; } |
             awk -v node="$node" '{ sum += $1 } END { print node, "disk_kib", sum; print node, "files", NR }'
     done
     while read -r name pid; do

@@ -17,7 +17,7 @@ use bulkhead_launcher_protocol::message::{LauncherError, Request};
 use bulkhead_launcher_protocol::replica::ReplicaChange;
 use bulkhead_platform::environment::Clock;
 use bulkhead_proto::VolumeId;
-use bulkhead_proto::wire::{CopyOrder, CopyReport, HeldVolume};
+use bulkhead_proto::wire::{CopyOrder, CopyReport, CopyRole, HeldVolume};
 use bulkhead_replication::{Step, is_restored};
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
@@ -133,8 +133,14 @@ impl Replicator {
             {
                 status.last_session = self.used_volumes.last_session(id);
             }
-            let permission = self.trust.check_replication(id, &order.name, self.clock.now_ms());
-            let denial = permission.err().map(|denial| denial.message());
+            // An obsolete copy is only deleted, and the check would record its name again.
+            let (guard, denial) = if order.role() == CopyRole::Obsolete {
+                (None, None)
+            } else {
+                let guard = self.trust.guard_volume_name(id);
+                let permission = self.trust.check_replication(id, &order.name, self.clock.now_ms());
+                (Some(guard), permission.err().map(|denial| denial.message()))
+            };
             let actions = driver.decide(&order, status.as_ref(), denial, Instant::now());
             self.set_mountable(id, actions.is_mountable);
             if let Some(report) = actions.report {
@@ -144,8 +150,15 @@ impl Replicator {
                 growth =
                     Some(async move { self.runtime.grow_volume(volume(id), bytes).await.map(drop) }.boxed());
             }
-            if let Some(next) = actions.step {
-                step = Some(self.execute(id, order, next).boxed());
+            match actions.step {
+                Some(next) => {
+                    step = Some(
+                        self.execute(id, order, next)
+                            .inspect(move |_| drop(guard))
+                            .boxed(),
+                    )
+                }
+                None => drop(guard),
             }
             tokio::select! {
                 biased;
@@ -165,9 +178,7 @@ impl Replicator {
 
     async fn execute(&self, id: VolumeId, order: CopyOrder, step: Step) -> Result<(), RuntimeError> {
         if step == Step::Delete {
-            self.runtime
-                .execute(Request::RemoveVolume { volume: volume(id) })
-                .await?;
+            self.trust.remove_volume(&self.runtime, id).await?;
             self.used_volumes.forget(id);
             return Ok(());
         }

@@ -15,7 +15,7 @@ pub(crate) mod stored;
 mod target_ports;
 
 use super::admission::{ManagerSwitchBackoff, denied_tasks, prefetchable_images};
-use super::assignment::{diff_id, volume};
+use super::assignment::diff_id;
 use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
 use super::plan::{AgentAction, AgentState, plan, uptime_at};
@@ -41,8 +41,8 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use image_gc::ImageGarbageCollector;
 use operations::{
-    AgentActionError, AgentActionOutcome, derive_image, fetch_blob, send_request, start_task, stop_task,
-    unpack,
+    AgentActionError, AgentActionOutcome, derive_image, drop_volume, fetch_blob, send_request, start_task,
+    stop_task, unpack,
 };
 use shares::StackShares;
 use std::collections::{BTreeMap, BTreeSet};
@@ -557,9 +557,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 let diff_id = diff_id(diff);
                 send_request(runtime, Request::RemoveLayer { diff_id }).boxed()
             }
-            AgentAction::DropVolume(id) => {
-                send_request(runtime, Request::RemoveVolume { volume: volume(id) }).boxed()
-            }
+            AgentAction::DropVolume(id) => drop_volume(runtime, self.trust.clone(), id).boxed(),
             AgentAction::Derive(digest) => {
                 let assignments = &self.world.assignments;
                 let images = assignments.tasks().flat_map(|task| assignments.images_of(task));
@@ -576,14 +574,16 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 unpack(runtime, blobs, layer, is_limited).boxed()
             }
             AgentAction::Start(task) => match self.start_request(task) {
-                Ok((spec, values)) => {
+                Ok(((spec, values), guards)) => {
                     self.altered.remove(&task);
                     if self.trust.requires_definitions() && !self.sites.ports(task).is_empty() {
                         self.sites.forget(task);
                         self.update_sites();
                     }
                     self.observe(task, &TaskLifecycleEvent::Starting)?;
-                    start_task(runtime, spec, values).boxed()
+                    start_task(runtime, spec, values)
+                        .inspect(move |_| drop(guards))
+                        .boxed()
                 }
                 Err(reason) => {
                     self.shares.release(&action);

@@ -10,6 +10,7 @@
 mod backups;
 mod bindings;
 mod record;
+mod removal;
 mod replication;
 mod services;
 #[cfg(test)]
@@ -28,6 +29,8 @@ use bulkhead_trust::{
 };
 use bytes::Bytes;
 use record::{ADMITTED_FILE, METADATA_FILE, PersistedTrustState};
+use removal::GuardedVolumes;
+pub(crate) use removal::VolumeNameGuard;
 pub(crate) use services::SignedImport;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -154,6 +157,7 @@ pub struct WorkerTrustStore {
     /// The record of each task's spec and each volume's name. It is separate from the TUF metadata, so that
     /// running tasks are still recognized if the metadata is unreadable.
     bindings: Arc<Mutex<Result<TaskAndVolumeIdBindings, String>>>,
+    guarded_volumes: Arc<Mutex<GuardedVolumes>>,
 }
 
 #[derive(Debug)]
@@ -195,6 +199,7 @@ impl WorkerTrustStore {
         Self {
             state: Arc::new(Mutex::new(state)),
             bindings: Arc::new(Mutex::new(bindings)),
+            guarded_volumes: Arc::default(),
         }
     }
 

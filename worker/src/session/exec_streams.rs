@@ -10,11 +10,11 @@ use bulkhead_launcher_protocol::message::ExitCause;
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::fair_share::{BudgetLease, SharedBudget};
 use bulkhead_platform::init_client::InitClient;
-use bulkhead_proto::wire;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::exec_input::Message as Down;
 use bulkhead_proto::wire::exec_output::Message as Up;
+use bulkhead_proto::{VolumeId, wire};
 use futures::StreamExt as _;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -75,11 +75,13 @@ pub(super) async fn serve(
         if others >= MAX_EXECS {
             return Err(ExecError::TooMany(MAX_EXECS));
         }
+        let volume = VolumeId::try_from(&request.volume_id[..]).ok();
+        let guard = volume.map(|id| trust.guard_volume_name(id));
         let import = trust.authorize(&request, clock.now_ms()).map_err(|denial| {
             tracing::warn!(target: "audit", %denial, "denied an exec or cp request");
             ExecError::Denied(denial)
         })?;
-        let held = (running.admit(&request)?, running.copies.begin(&request)?);
+        let held = (running.admit(&request)?, running.copies.begin(&request)?, guard);
         exec::await_promotion(&runtime, &request).await?;
         let (to, process) = exec::start(&runtime, exec::launcher_request(request)?).await?;
         Ok((to, process, held, import))

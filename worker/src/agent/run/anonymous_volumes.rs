@@ -7,6 +7,7 @@ use super::{BlobFetcher, WorkerAgent};
 use crate::agent::assignment::volume;
 use crate::agent::plan::find_assignment;
 use crate::agent::start::{kept_volumes, volumes};
+use crate::agent::trust::VolumeNameGuard;
 use crate::agent::{AssignedImage, TaskAssignment};
 use bulkhead_launcher_protocol::message::{Request, TaskId as LaunchId, TaskState};
 
@@ -16,13 +17,14 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         &self,
         assignment: &TaskAssignment,
         image: &AssignedImage,
-    ) -> Result<(), String> {
+    ) -> Result<Vec<VolumeNameGuard>, String> {
         let is_same_replica = |other: &TaskAssignment| {
             other.task != assignment.task
                 && other.service == assignment.service
                 && !other.is_one_off
                 && (other.slot == assignment.slot || assignment.spec.global)
         };
+        let mut guards = Vec::new();
         for kept in kept_volumes(assignment, image) {
             // A leader of release 0.1 can start the new task first. Two database servers would corrupt their files.
             let alive = self.world.launched.iter().filter(|status| status.is_alive());
@@ -33,10 +35,11 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                     kept.path.escape_debug()
                 ));
             }
+            guards.push(self.trust.guard_volume_name(kept.id));
             let bound = self.trust.bind_volume(kept.id, &kept.name);
             bound.map_err(|denial| denial.message())?;
         }
-        Ok(())
+        Ok(guards)
     }
 
     /// Has the launcher keep the anonymous volumes of the running tasks. It would delete them when their task exits.
@@ -48,7 +51,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             return false;
         }
         let mut has_failed = false;
-        for (task, request) in requests {
+        for (task, request, _guard) in requests {
             if let Err(error) = self.runtime.execute(request).await {
                 tracing::warn!(task.id = %task, %error, "could not name an anonymous volume; trying again");
                 self.has_named_volumes.remove(&task);
@@ -58,7 +61,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         has_failed
     }
 
-    fn take_naming_requests(&mut self) -> Vec<(LaunchId, Request)> {
+    fn take_naming_requests(&mut self) -> Vec<(LaunchId, Request, VolumeNameGuard)> {
         let (world, mut requests) = (&self.world, Vec::new());
         let known = std::mem::take(&mut self.has_named_volumes);
         for status in world
@@ -76,6 +79,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 };
                 let mounts = volumes(assignment, image);
                 for kept in kept_volumes(assignment, image) {
+                    let guard = self.trust.guard_volume_name(kept.id);
                     if let Some(index) = mounts.iter().position(|mount| mount.path == kept.path)
                         && self.trust.bind_volume(kept.id, &kept.name).is_ok()
                     {
@@ -84,7 +88,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                             index,
                             volume: volume(kept.id),
                         };
-                        requests.push((status.task.clone(), request));
+                        requests.push((status.task.clone(), request, guard));
                     }
                 }
             }

@@ -3,6 +3,7 @@
 use super::BlobFetcher;
 use crate::agent::assignment::{AssignedImageLayer, diff_id};
 use crate::agent::health::HealthCheckFailure;
+use crate::agent::trust::WorkerTrustStore;
 use crate::images::{BlobStore, DocumentCache};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::backup::BackupOutcome;
@@ -12,7 +13,7 @@ use bulkhead_launcher_protocol::message::{
 use bulkhead_oci::HOST_ARCHITECTURE;
 use bulkhead_oci::image::{self, InvalidImageError};
 use bulkhead_platform::environment::blocking;
-use bulkhead_proto::{Digest, wire};
+use bulkhead_proto::{Digest, VolumeId, wire};
 use std::io;
 use std::sync::Arc;
 use zeroize::Zeroizing;
@@ -146,6 +147,15 @@ pub(super) async fn send_request(
     request: Request,
 ) -> Result<AgentActionOutcome, AgentActionError> {
     runtime.execute(request).await?;
+    Ok(AgentActionOutcome::Done)
+}
+
+pub(super) async fn drop_volume(
+    runtime: LauncherClient,
+    trust: WorkerTrustStore,
+    volume: VolumeId,
+) -> Result<AgentActionOutcome, AgentActionError> {
+    trust.remove_volume(&runtime, volume).await?;
     Ok(AgentActionOutcome::Done)
 }
 

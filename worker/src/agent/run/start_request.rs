@@ -2,6 +2,7 @@
 
 use super::{BlobFetcher, WorkerAgent};
 use crate::agent::start::{file_contents, task_spec};
+use crate::agent::trust::VolumeNameGuard;
 use crate::agent::{TaskAssignment, backup};
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_protocol::message::TaskSpec;
@@ -17,15 +18,17 @@ type StartRequest = (TaskSpec, Vec<Zeroizing<Vec<u8>>>);
 
 impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     /// Builds the launcher's spec for a task, and the values sent with it: volume keys, secrets and configs.
-    /// Records the spec with which the task starts.
-    pub(super) fn start_request(&self, task: TaskId) -> Result<StartRequest, String> {
+    /// Records the spec with which the task starts. The caller must hold the guards until the launcher has responded.
+    pub(super) fn start_request(&self, task: TaskId) -> Result<(StartRequest, Vec<VolumeNameGuard>), String> {
         let assignment = self
             .world
             .assignments
             .task(task)
             .ok_or("the task is no longer assigned")?;
+        let volumes = assignment.volumes.iter();
+        let mut guards = Vec::from_iter(volumes.map(|volume| self.trust.guard_volume_name(volume.id)));
         if assignment.backup.is_some() {
-            return self.backup_start_request(assignment);
+            return Ok((self.backup_start_request(assignment)?, guards));
         }
         let image = self.world.assignments.merged_image(assignment);
         let image = image.ok_or("the task's image is no longer available")?;
@@ -53,11 +56,11 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         for (name, assigned) in names.iter().zip(&assignment.volumes) {
             used.claim(assigned, name, epoch)?;
         }
-        self.claim_anonymous_volumes(assignment, &image)?;
+        guards.extend(self.claim_anonymous_volumes(assignment, &image)?);
         self.trust
             .record_start(assignment)
             .map_err(|denial| denial.message())?;
-        Ok((spec, values))
+        Ok(((spec, values), guards))
     }
 
     fn backup_start_request(&self, assignment: &TaskAssignment) -> Result<StartRequest, String> {

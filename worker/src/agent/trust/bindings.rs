@@ -4,6 +4,7 @@
 //! a running task, or a volume, as part of another service whose definition allows more.
 
 use bulkhead_identity::key_file::replace;
+use bulkhead_platform::fs::remove_if_exists;
 use bulkhead_proto::{Digest, TaskId, VolumeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -25,8 +26,7 @@ const RESTORE_CONSENT_FILE: &str = "trust-restore-consent";
 pub(super) struct TaskAndVolumeIdBindings {
     directory: PathBuf,
     tasks: BTreeMap<TaskId, Vec<u8>>,
-    /// The name of each volume. An entry is kept after its volume is removed, because a manager could
-    /// otherwise write to the volume under another name during the removal.
+    /// The name of each volume.
     volumes: BTreeMap<VolumeId, Vec<u8>>,
     /// The digests of the used permits. They are kept after they expire, because the clock can go back.
     used_permits: BTreeSet<Digest>,
@@ -94,6 +94,13 @@ impl TaskAndVolumeIdBindings {
             replace(&directory.join(volume.to_string()), name.as_bytes())?;
             self.volumes.insert(volume, name.into());
         }
+        Ok(())
+    }
+
+    /// Deletes the record of a volume's name. See [`super::removal`] for when that is safe.
+    pub(super) fn forget_volume(&mut self, volume: VolumeId) -> io::Result<()> {
+        remove_if_exists(&self.directory.join(VOLUMES_DIRECTORY).join(volume.to_string()))?;
+        self.volumes.remove(&volume);
         Ok(())
     }
 
