@@ -20,6 +20,8 @@ readonly RETAINED_WRITES=32000
 # secrets that filled it, which must happen in the first third of the run, even if a round takes two minutes.
 readonly WRITES_PER_ROUND=1200
 readonly WRITERS=20
+# Workers keep the files of this many terminated tasks for each replica and each backup job.
+readonly TASK_HISTORY=5
 # Releases repeat, because nodes cache layers for an hour, and the manifests of 256 images. That growth would hide a leak.
 readonly RELEASES=8
 readonly REPOSITORY_ADDRESS=10.87.0.254:8000
@@ -173,6 +175,14 @@ is_healthy() {
         request --fail-early "${urls[@]/%/#[1-4]}"
 }
 
+# Terminates a task of each service whose history the rounds alone would not fill in the first third of the run.
+extend_task_histories() {
+    bulkhead backup create --volume shop_data
+    bulkhead backup create --cluster
+    kill_task
+    eventually "db has restarted" is_healthy
+}
+
 # Prints lines of the form SUBJECT RESOURCE VALUE.
 measure() {
     local node name pid
@@ -224,6 +234,8 @@ rm -f "$reports"/{*.log,samples.txt}
 round=0
 set_up
 started=$SECONDS
+step "filling the workers' histories"
+for _ in $(seq $TASK_HISTORY); do attempt extend_task_histories; done
 step "filling the managers' histories"
 attempt write_state $RETAINED_WRITES
 while ((SECONDS - started < ${MINUTES:-90} * 60)); do
