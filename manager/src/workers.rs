@@ -26,6 +26,7 @@ pub mod reports;
 pub(crate) mod revocation;
 pub(crate) mod routing;
 pub(crate) mod secrets;
+mod service_nodes;
 pub(crate) mod session_fencing;
 mod sessions;
 pub mod site_keys;

@@ -363,15 +363,6 @@ pub(crate) fn affected_services<'a>(state: &'a State, difference: &ChangedObject
     reachable.flat_map(affected).chain(reassigned).collect()
 }
 
-/// Returns the nodes that have tasks of these services.
-pub(crate) fn nodes_of(state: &State, services: &BTreeSet<&str>) -> BTreeSet<NodeId> {
-    let services = services.iter().filter_map(|name| state.named::<Service>(name));
-    let tasks = services.flat_map(|service| state.users_of::<Task>(service));
-    tasks
-        .filter_map(|task| task.node_id[..].try_into().ok())
-        .collect()
-}
-
 /// Returns the workload identity for which a worker may get a certificate. If the request names a task, this
 /// is the task's identity, and the task must be live and assigned to the worker. Otherwise it is the identity
 /// with which the worker forwards traffic from published ports.
@@ -459,6 +450,7 @@ mod tests {
 
     use super::testing::{commit, node, service, task};
     use super::*;
+    use crate::workers::service_nodes::ServiceNodeIndex;
 
     /// `web` on node 1 has the upstreams `api` (node 2) and `db` (node 3). Only `api` allows it.
     fn fixture() -> State {
@@ -656,13 +648,15 @@ mod tests {
         let notified = |changes: Vec<Change>| {
             let mut after = before.clone();
             commit(&mut after, changes);
+            let mut index = ServiceNodeIndex::default();
+            for difference in after.since(&State::default()) {
+                index.observe(&difference);
+            }
             let differences: Vec<_> = after.since(&before).collect();
-            let services = differences
+            differences
                 .iter()
                 .flat_map(|difference| affected_services(&after, difference))
-                .collect();
-            nodes_of(&after, &services)
-                .into_iter()
+                .flat_map(|name| index.nodes_of(&after, name))
                 .map(|node| node.as_bytes()[0])
                 .collect::<BTreeSet<u8>>()
         };

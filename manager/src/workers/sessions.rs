@@ -32,6 +32,7 @@ use super::log_memory::{LogMemory, LogMemoryShares};
 use super::published::PublishedPortsCache;
 use super::rate_limit::StatusReportRateLimiter;
 use super::revocation::ValidIdentityFeed;
+use super::service_nodes::ServiceNodeIndex;
 use super::session_fencing::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
 use super::site_keys::SiteKeyTable;
 use super::sites::affects_sites;
@@ -67,6 +68,7 @@ struct SessionTableState {
     next: AtomicU64,
     /// The state up to which the sessions have been told of changes. It is locked before any other field.
     followed: Mutex<State>,
+    service_nodes: Mutex<ServiceNodeIndex>,
     open: Mutex<BTreeMap<NodeId, Arc<SharedSessionState>>>,
     logs: Mutex<BTreeMap<u64, LogStream>>,
     log_shares: LogStreamShares,
@@ -572,7 +574,9 @@ impl WorkerSessionTable {
         rekeyed.iter().for_each(wake);
         let mut affected = BTreeSet::new();
         let mut published_cache = lock(&self.0.published_cache);
+        let mut service_nodes = lock(&self.0.service_nodes);
         for &difference in &differences {
+            service_nodes.observe(&difference);
             let workers = affected_workers(&difference).into_iter();
             let task = difference.of::<Task>().and_then(|(old, new)| new.or(old));
             for link in workers.filter_map(|node| open.get(&NodeId::try_from(node).ok()?)) {
@@ -602,7 +606,11 @@ impl WorkerSessionTable {
         if differences.iter().any(affects_all) {
             open.keys().for_each(wake);
         } else {
-            endpoints::nodes_of(state, &affected).iter().for_each(wake);
+            let nodes = affected
+                .into_iter()
+                .flat_map(|name| service_nodes.nodes_of(state, name));
+            let nodes: BTreeSet<NodeId> = nodes.collect();
+            nodes.iter().for_each(wake);
         }
     }
 
