@@ -36,14 +36,8 @@ use crate::wall_clock::ObservedTime;
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
 pub(super) type Slots<'a> = BTreeMap<u32, Vec<&'a wire::Task>>;
 
-/// Tasks to delete, by id.
-type TasksToDelete<'a> = BTreeMap<&'a [u8], &'a wire::Task>;
-
 /// Maximum number of one service's replicas that a single reconciliation pass changes.
 pub(super) const MAX_SLOTS_PER_PASS: usize = 4_096;
-/// Maximum number of tasks that one pass deletes from slots above the replica count. The deletions are
-/// committed atomically with an update of the service.
-const MAX_DELETIONS_PER_PASS: usize = 500;
 
 /// Returns a service's tasks in the slots (replica positions) that need reconciliation, including slots above
 /// the replica count. If the service is global, is a job with a concurrency limit, or must leave a drained node, all slots
@@ -125,13 +119,13 @@ pub(crate) fn plan(
     plan
 }
 
-/// Marks for removal the tasks of a slot (replica position) that the service no longer needs, except for those that
-/// `is_deleted` accepts. The slot's latest task is marked even if it has terminated. If the service scales up again,
+/// Marks for removal the tasks of a slot (replica position) that the service no longer needs, except for those
+/// in `deleted`. The slot's latest task is marked even if it has terminated. If the service scales up again,
 /// the slot then starts afresh.
 pub(super) fn retire_slot(
     service: &wire::Service,
     tasks: &[&wire::Task],
-    is_deleted: impl Fn(&wire::Task) -> bool,
+    deleted: &[&wire::Task],
     now_ms: i64,
 ) -> Option<AtomicChangeSet> {
     let mut step = AtomicChangeSet::default();
@@ -139,11 +133,24 @@ pub(super) fn retire_slot(
     let (newest, older) = tasks.split_last()?;
     let live = older.iter().filter(|task| task.is_live());
     for task in live.chain([newest]) {
-        if task.desired() < DesiredState::Remove && !is_deleted(task) {
+        if task.desired() < DesiredState::Remove && deleted.iter().all(|other| other.id != task.id) {
             step.replace(task::with_desired_state(task, DesiredState::Remove, now_ms));
         }
     }
     step.if_any()
+}
+
+/// Deletes tasks of one slot, which must have stopped or have no node.
+pub(super) fn delete_tasks(service: &wire::Service, tasks: &[&wire::Task]) -> AtomicChangeSet {
+    let mut step = AtomicChangeSet::default();
+    step.unless_changed(service);
+    for task in tasks {
+        if task.is_live() {
+            step.unless_changed(*task); // the task was unassigned when it was read
+        }
+        step.delete(*task);
+    }
+    step
 }
 
 /// One reconciliation pass over one service.
@@ -226,15 +233,8 @@ impl<'a> ReconcilePass<'a> {
         let wakes = [update.wake_at_ms, self.next_takeover_at(slots)];
         wakes.into_iter().flatten().for_each(|at| plan.wake_at(at));
         // Handle surplus slots first, to free resources for the desired ones.
-        let surplus = || {
-            let surplus = slots.iter().filter(|(slot, _)| !desired.contains(**slot));
-            surplus.map(|(_, tasks)| tasks)
-        };
-        let locates_data = |slot| anonymous::has_unrecorded_data(self.state, self.spec, slot);
-        let to_delete = deletable_tasks(surplus(), locates_data);
-        let is_deleted = |task: &wire::Task| to_delete.contains_key(&task.id[..]);
-        let retired = surplus().filter_map(|tasks| retire_slot(self.service, tasks, is_deleted, self.now_ms));
-        plan.steps.extend(retired.take(MAX_SLOTS_PER_PASS));
+        let (surplus_steps, attempt_floor) = self.plan_surplus(&desired, slots);
+        plan.steps.extend(surplus_steps);
         let kept = dirty.is_all().then(|| {
             let mut kept = kept_versions(self.service, self.latest_version, slots);
             let one_offs = one_off::tasks_of(self.cache, self.service);
@@ -255,7 +255,7 @@ impl<'a> ReconcilePass<'a> {
         };
         let rolls_back = rollback.is_some(); // further planning for this spec would be obsolete
         plan.steps
-            .extend(self.update_service(kept, &to_delete, status, replicas, rollback));
+            .extend(self.update_service(kept, attempt_floor, status, replicas, rollback));
         if rolls_back {
             return plan;
         }
@@ -309,6 +309,27 @@ impl<'a> ReconcilePass<'a> {
         plan
     }
 
+    /// Returns the steps that stop and delete the tasks of surplus slots, and the service's next attempt floor.
+    ///
+    /// An attempt number must never be reused, because workers remember task ids. A slot's tasks are therefore deleted
+    /// only once the stored floor covers them.
+    fn plan_surplus(&self, desired: &DesiredReplicaSlots, slots: &Slots<'a>) -> (Vec<AtomicChangeSet>, u32) {
+        let surplus = || slots.iter().filter(|(slot, _)| !desired.contains(**slot));
+        let locates_data = |slot| anonymous::has_unrecorded_data(self.state, self.spec, slot);
+        let mut deletable = deletable_tasks(surplus().map(|(_, tasks)| tasks), locates_data);
+        let floor = self.service.attempt_floor;
+        let attempts = deletable.values().flatten().map(|task| task.attempt);
+        let next_floor = attempts.fold(floor, u32::max);
+        deletable.retain(|_, tasks| tasks.iter().all(|task| task.attempt <= floor));
+        let steps = surplus().filter_map(|(slot, tasks)| {
+            let deleted = deletable.get(slot).map_or(&[][..], Vec::as_slice);
+            let mut step = delete_tasks(self.service, deleted);
+            step.append(retire_slot(self.service, tasks, deleted, self.now_ms).unwrap_or_default());
+            step.if_any()
+        });
+        (steps.take(MAX_SLOTS_PER_PASS).collect(), next_floor)
+    }
+
     /// Ends the update of a backup job, and drops its unused specs. The module `backups` owns its tasks.
     fn update_backup_job(&self, slots: &Slots<'_>, dirty: &mut ReplicaSlotsToReconcile) -> ControllerPlan {
         let kept = std::mem::take(dirty)
@@ -316,7 +337,7 @@ impl<'a> ReconcilePass<'a> {
             .then(|| kept_versions(self.service, self.latest_version, slots));
         let status = is_update_in_progress(self.service)
             .then(|| update::status(UpdateState::Completed, String::new(), self.now_ms));
-        ControllerPlan::from_iter(self.update_service(kept, &TasksToDelete::new(), status, None, None))
+        ControllerPlan::from_iter(self.update_service(kept, self.service.attempt_floor, status, None, None))
     }
 
     /// Brings `progress` up to date and plans the next step of the rolling update. The slots that the step replaces
@@ -458,36 +479,26 @@ impl<'a> ReconcilePass<'a> {
         )
     }
 
-    /// Returns the changes that update the service object and delete the tasks of slots (replica positions)
-    /// that are no longer needed. `kept` lists the spec versions to keep, and is available only if all slots
-    /// were examined.
+    /// Returns the step that updates the service object. `kept` lists the spec versions to keep, and is available only
+    /// if all slots were examined.
     fn update_service(
         &self,
         kept: Option<BTreeSet<u64>>,
-        to_delete: &TasksToDelete<'_>,
+        attempt_floor: u32,
         status: Option<wire::UpdateStatus>,
         replicas: Option<u32>,
         rollback: Option<wire::ServiceSpec>,
     ) -> Option<AtomicChangeSet> {
-        // Never reuse an attempt number, because workers remember task ids.
-        let used = to_delete.values().map(|task| task.attempt).max().unwrap_or(0);
-        let floor = used.max(self.service.attempt_floor);
         let is_kept =
             |version: &wire::ServiceVersion| kept.as_ref().is_none_or(|kept| kept.contains(&version.number));
-        let same = self.service.versions.iter().all(is_kept) && floor == self.service.attempt_floor;
-        if same && status.is_none() && to_delete.is_empty() && replicas.is_none() {
+        let same = self.service.versions.iter().all(is_kept) && attempt_floor == self.service.attempt_floor;
+        if same && status.is_none() && replicas.is_none() {
             return None;
         }
         let mut step = self.step();
-        for task in to_delete.values() {
-            if task.is_live() {
-                step.unless_changed(*task); // the task was unassigned when it was read
-            }
-            step.delete(*task);
-        }
         let mut service = self.service.clone();
         service.versions.retain(is_kept);
-        service.attempt_floor = floor;
+        service.attempt_floor = attempt_floor;
         let newest = service
             .versions
             .last_mut()
@@ -551,7 +562,7 @@ pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
 fn deletable_tasks<'t, 'a: 't>(
     surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>,
     locates_data: impl Fn(u32) -> bool,
-) -> TasksToDelete<'a> {
+) -> Slots<'a> {
     let stopped_slots = surplus.filter(|tasks| tasks.iter().all(|task| task::is_over(task)));
     let stopped_slots: Vec<_> = stopped_slots.collect();
     let latest_tasks = stopped_slots.iter().filter_map(|tasks| tasks.last().copied());
@@ -567,14 +578,13 @@ fn deletable_tasks<'t, 'a: 't>(
         .chain(last_placed.filter(|task| locates_data(task.slot)))
         .map(|task| &task.id[..])
         .collect();
-    let to_delete = stopped_slots
-        .into_iter()
-        .flatten()
-        .map(|task| (&task.id[..], *task));
-    to_delete
-        .filter(|(id, _)| !kept.contains(id))
-        .take(MAX_DELETIONS_PER_PASS)
-        .collect()
+    let mut deletable = Slots::new();
+    for &task in stopped_slots.into_iter().flatten() {
+        if !kept.contains(&task.id[..]) {
+            deletable.entry(task.slot).or_default().push(task);
+        }
+    }
+    deletable
 }
 
 /// Returns the spec versions that a service must keep: the latest version, the rollback target, and the

@@ -2,9 +2,9 @@
 //!
 //! The slots do not depend on each other, so a pass reads only those that have changed.
 
-use bulkhead_proto::wire::{Service, Task};
+use bulkhead_proto::wire::Service;
 
-use super::replicated::{MAX_SLOTS_PER_PASS, Slots, retire_slot};
+use super::replicated::{MAX_SLOTS_PER_PASS, Slots, delete_tasks, retire_slot};
 use super::{ReplicaSlotsToReconcile, outage, task};
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
@@ -37,21 +37,9 @@ pub(super) fn plan(
         if tasks.iter().all(|task| task::is_over(task)) {
             Some(delete_tasks(service, tasks))
         } else {
-            retire_slot(service, tasks, |_| false, time.now_ms)
+            retire_slot(service, tasks, &[], time.now_ms)
         }
     }));
     plan.group_by_node();
     plan
-}
-
-fn delete_tasks(service: &Service, tasks: &[&Task]) -> AtomicChangeSet {
-    let mut step = AtomicChangeSet::default();
-    step.unless_changed(service);
-    for task in tasks {
-        if task.is_live() {
-            step.unless_changed(*task); // the task was unassigned when it was read
-        }
-        step.delete(*task);
-    }
-    step
 }

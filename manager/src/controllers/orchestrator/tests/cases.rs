@@ -152,6 +152,25 @@ fn scale_down_deletes_task_without_a_node_immediately() {
 }
 
 #[test]
+fn scale_down_raises_the_attempt_floor_and_then_deletes_more_than_a_transaction_in_one_pass() {
+    let mut cluster = TestCluster::with_service(0, TestCluster::spec(1_100, "good"));
+    cluster.settle();
+    cluster.revise(TestCluster::spec(0, "good"));
+    let mut run_pass = || {
+        for batch in crate::controllers::leader::pack(cluster.plan()) {
+            assert_eq!(cluster.apply(batch), None);
+        }
+        (
+            cluster.service().expect("the service exists"),
+            cluster.tasks().len(),
+        )
+    };
+    let (service, tasks) = run_pass();
+    assert_eq!((service.attempt_floor, tasks), (1, 1_100));
+    assert_eq!(run_pass(), (service, 0), "the service is not written again");
+}
+
+#[test]
 fn removed_service_is_deleted_after_its_tasks_stop() {
     let mut cluster = running(2, 2);
     let removing = revision::remove(&cluster.service().expect("the service exists"));
