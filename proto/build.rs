@@ -44,6 +44,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("methods.rs"), methods(&descriptors))?;
     std::fs::write(out.join("changed_fields.rs"), changed_fields(&descriptors))?;
     tonic_prost_build::configure()
+        .codec_path("crate::codec::PaddingCodec")
         .bytes("bulkhead.v1.RaftMessage.payload")
         .bytes("bulkhead.v1.LogEntry.command")
         .bytes("bulkhead.v1.BlobChunk.data")

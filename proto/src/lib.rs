@@ -5,6 +5,7 @@
 pub mod audit;
 pub mod backup;
 pub mod code;
+mod codec;
 #[cfg(test)]
 mod compatibility;
 mod condition;

@@ -120,11 +120,19 @@ fn message_count_error(what: &str) -> Status {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+    use std::time::Duration;
+
     use bulkhead_proto::status_error::code;
+    use bulkhead_proto::wire::control_client::ControlClient;
+    use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
     use bulkhead_proto::wire::enrollment_server::{Enrollment, EnrollmentServer};
     use bulkhead_proto::wire::{
-        EnrollRequest, EnrollResponse, GetRootRequest, GetRootResponse, ReenrollRequest,
+        EnrollRequest, EnrollResponse, ExecInput, ExecOutput, GetRootRequest, GetRootResponse, LogUp,
+        ReenrollRequest,
     };
+    use futures::{Stream, StreamExt as _, future, stream};
+    use hyper_util::rt::TokioIo;
     use tokio_util::task::AbortOnDropHandle;
     use tonic::client::Grpc;
     use tonic::{Request, Response};
@@ -200,6 +208,47 @@ mod tests {
             let status = call(&messages).await.expect_err(expected);
             assert_eq!(code(&status), Some(Code::Invalid), "{status:?}");
             assert!(status.message().contains(expected), "{status:?}");
+        }
+    }
+
+    /// Returns an endless stream of empty messages. The pauses give each its own HTTP/2 frame.
+    fn tiny_messages<T: Default + Send + 'static>() -> impl Stream<Item = T> + Send + 'static {
+        stream::repeat(()).then(|()| async {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            T::default()
+        })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_tiny_messages_of_commands_and_logs_do_not_close_their_connection() {
+        const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+        let (near, far) = tokio::io::duplex(4 << 10);
+        let never_reads = tower::service_fn(|request: http::Request<Body>| async move {
+            let _unread = request;
+            future::pending::<io::Result<http::Response<Body>>>().await
+        });
+        let incoming = stream::iter([io::Result::Ok(far)]).chain(stream::pending());
+        let server = Server::builder()
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
+            .serve_with_incoming(never_reads, incoming);
+        let _server = AbortOnDropHandle::new(tokio::spawn(server));
+        let mut near = Some(TokioIo::new(near));
+        let connector = tower::service_fn(move |_: http::Uri| {
+            future::ready(
+                near.take()
+                    .ok_or_else(|| io::Error::other("the connection was closed")),
+            )
+        });
+        let channel = Endpoint::from_static("http://local").connect_with_connector_lazy(connector);
+        let mut input = ControlClient::new(channel.clone());
+        let mut output = DispatcherClient::new(channel.clone());
+        let mut logs = DispatcherClient::new(channel);
+        tokio::select! {
+            ended = input.exec(tiny_messages::<ExecInput>()) => panic!("{ended:?}"),
+            ended = output.serve_exec(tiny_messages::<ExecOutput>()) => panic!("{ended:?}"),
+            ended = logs.push_logs(tiny_messages::<LogUp>()) => panic!("{ended:?}"),
+            () = tokio::time::sleep(Duration::from_secs(60)) => {}
         }
     }
 
