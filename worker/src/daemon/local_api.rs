@@ -1,6 +1,7 @@
 //! The worker's local API, on a Unix socket. An administrator on this host uses it to query the worker's status
 //! and to join or leave a cluster.
 
+use crate::agent::trust::WorkerTrustStore;
 use crate::daemon::key_store::StoredMembership;
 use crate::daemon::member::JoinedWorker;
 use crate::daemon::rejoin;
@@ -280,6 +281,10 @@ fn local_status(node_phase: &ClusterMembershipState) -> wire::LocalStatus {
                     .map(|manager| manager.address.clone())
                     .collect(),
                 certificate_not_after: identity.current().certificate.not_after_ms(),
+                accepts_restores: WorkerTrustStore::accepts_restores(
+                    &member.node.config.records(),
+                    member.node.clock.now_ms(),
+                ),
                 ..Default::default()
             }
         }

@@ -363,6 +363,7 @@ async fn join_host(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result
     first.start().await?;
     // A daemon that was stopped reports its cluster only now.
     check_no_other_cluster(Some(&hints.cluster.to_wire())).await?;
+    check_restore_flag(node, DaemonKind::Worker.membership().await.as_ref())?;
     // A worker that has lost its managers finds them at the addresses in the token, or joins again.
     if first == DaemonKind::Worker
         && let Some(status) = first.membership().await
@@ -421,9 +422,24 @@ async fn join_host(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result
         DaemonKind::Manager => finish_manager(node, parse_token(&token)?.trust_pin(), app).await?,
         DaemonKind::Worker => wait_ready(first, node).await?.name,
     };
+    // The worker on a manager's host may have been stopped until now.
+    check_restore_flag(node, DaemonKind::Worker.membership().await.as_ref())?;
     app.info(&format!("Node {name} is ready."));
     if node.accepts_restores {
         app.info("This command does not wait for the volumes. 'backup restore' on the first server reports when they are back.");
+    }
+    Ok(())
+}
+
+/// Fails if `--restore` is set, but is not in effect on the worker that has already joined.
+fn check_restore_flag(node: &NodeSetupArgs, worker: Option<&LocalStatus>) -> Result<(), CliError> {
+    if node.accepts_restores && worker.is_some_and(|worker| !worker.accepts_restores) {
+        return Err(CliError::new(
+            Code::BadField,
+            "--restore",
+            "this host's worker has already joined, without this flag or more than 24 hours ago",
+            "omit the flag, which only the trust level 'services' needs; at that level, run 'bulkhead backup restore --volume NAME' with a signing key",
+        ));
     }
     Ok(())
 }
@@ -664,4 +680,28 @@ pub(super) fn require_root(command: &str) -> Result<(), CliError> {
         "this command must run as root",
         "run it with sudo",
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restore_flag_on_a_joined_host_is_accepted_only_as_a_repeat() {
+        for (has_flag, worker_accepts, is_accepted) in [
+            (true, None, true),
+            (true, Some(true), true),
+            (true, Some(false), false),
+            (false, Some(false), true),
+        ] {
+            let mut node = NodeSetupArgs::for_restore(None, None).expect("valid flags");
+            node.accepts_restores = has_flag;
+            let worker = worker_accepts.map(|accepts_restores| LocalStatus {
+                accepts_restores,
+                ..Default::default()
+            });
+            let checked = check_restore_flag(&node, worker.as_ref());
+            assert_eq!(checked.is_ok(), is_accepted, "{has_flag} {worker_accepts:?}");
+        }
+    }
 }

@@ -20,6 +20,11 @@ impl WorkerTrustStore {
         super::bindings::record_restore_consent(directory, now_ms)
     }
 
+    /// Returns whether [`Self::accept_restores`] is in effect.
+    pub(crate) fn accepts_restores(directory: &Path, now_ms: i64) -> bool {
+        is_consent_valid(super::bindings::read_restore_consent(directory), now_ms)
+    }
+
     /// Checks that the task of a backup job may start.
     pub(crate) fn check_backup(
         &self,
@@ -101,10 +106,7 @@ impl WorkerTrustStore {
         }
         let consent_at = self.with_bindings(|bindings| bindings.restore_consent_at())?;
         let has_permit = task.backup.as_ref().is_some_and(|run| run.permit.is_some());
-        if !has_permit
-            && consent_at
-                .is_some_and(|at| now_ms.abs_diff(at) < millis(limits::RECOVERY_GRACE).unsigned_abs())
-        {
+        if !has_permit && is_consent_valid(consent_at, now_ms) {
             return Ok(None);
         }
         let run = task.backup.as_ref().ok_or(TrustDenial::RestoreNotAllowed)?;
@@ -115,6 +117,10 @@ impl WorkerTrustStore {
         self.check_permit(permit, signed, now_ms)?;
         Ok(Some(signed))
     }
+}
+
+fn is_consent_valid(consent_at: Option<i64>, now_ms: i64) -> bool {
+    consent_at.is_some_and(|at| now_ms.abs_diff(at) < millis(limits::RECOVERY_GRACE).unsigned_abs())
 }
 
 /// Returns what precedes the recorded name of a volume while `task` restores it. No valid name starts with it.

@@ -104,12 +104,8 @@ impl TaskAndVolumeIdBindings {
         Ok(())
     }
 
-    /// Returns when the host's administrator has allowed restores without a permit. An unreadable record allows none.
     pub(super) fn restore_consent_at(&self) -> Option<i64> {
-        fs::read_to_string(self.directory.join(RESTORE_CONSENT_FILE))
-            .ok()?
-            .parse()
-            .ok()
+        read_restore_consent(&self.directory)
     }
 
     pub(super) fn is_permit_used(&self, permit: Digest) -> bool {
@@ -126,7 +122,15 @@ impl TaskAndVolumeIdBindings {
     }
 }
 
-/// Stores the time that [`TaskAndVolumeIdBindings::restore_consent_at`] returns.
+/// Returns when the host's administrator has allowed restores without a permit. An unreadable record allows none.
+pub(super) fn read_restore_consent(directory: &Path) -> Option<i64> {
+    fs::read_to_string(directory.join(RESTORE_CONSENT_FILE))
+        .ok()?
+        .parse()
+        .ok()
+}
+
+/// Stores the time that [`read_restore_consent`] returns.
 pub(super) fn record_restore_consent(directory: &Path, now_ms: i64) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     replace(
