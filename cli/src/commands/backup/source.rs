@@ -9,10 +9,12 @@ use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::input;
 use bulkhead_identity::backup::{BackupError, read_header};
 use bulkhead_identity::keys::recovery_key::{RecoveryKey, fingerprint};
+use bulkhead_launcher_protocol::backup::{ORIGIN_TAG, SnapshotSummary};
 use bulkhead_proto::backup::{CLUSTER_FILE, Credentials, Repository, is_snapshot_id};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{BackupHeader, BackupJob};
 use clap::Args;
+use serde::Deserialize;
 use tempfile::NamedTempFile;
 
 use super::file::backup_error;
@@ -81,7 +83,7 @@ impl BackupSourceArgs {
         ))
     }
 
-    fn start_restic(&self) -> Result<(Repository, ResticDump), CliError> {
+    fn start_restic(&self) -> Result<(Repository, ResticOutput), CliError> {
         let (Some(repository), Some(path)) = (&self.repository, &self.credentials) else {
             let help = "specify a file, or --repository and --credentials";
             return Err(CliError::new(
@@ -105,10 +107,70 @@ impl BackupSourceArgs {
                 error.hint(),
             )
         })?;
-        let dump = ResticDump::start(&repository, &credentials, self.snapshot.as_deref());
-        let dump = dump.or_error(Code::HostCheckFailed, "restic", "install restic 0.14 or newer")?;
+        let run_restic = |arguments: &[&str]| {
+            ResticOutput::start(&repository, &credentials, arguments).or_error(
+                Code::HostCheckFailed,
+                "restic",
+                "install restic 0.14 or newer",
+            )
+        };
+        let tag = BackupJob::default().tag();
+        let dump = match &self.snapshot {
+            Some(id) => run_restic(&["dump", id.as_str(), CLUSTER_FILE])?,
+            None => {
+                let listed = read_snapshots(run_restic(&["snapshots", "--json", "--tag", tag.as_str()])?);
+                check_one_history(&listed.or_error(Code::Unreadable, &repository, READ_HINT)?)?;
+                run_restic(&["dump", "--tag", tag.as_str(), "latest", CLUSTER_FILE])?
+            }
+        };
         Ok((repository, dump))
     }
+}
+
+/// An element of the output of `restic snapshots --json`.
+#[derive(Deserialize)]
+struct ListedSnapshot {
+    id: String,
+    time: String,
+    tags: Vec<String>,
+}
+
+/// Returns the snapshots in restic's list, oldest first.
+fn read_snapshots(output: impl Read) -> io::Result<Vec<SnapshotSummary>> {
+    let mut all = Vec::new();
+    for listed in serde_json::from_str::<Vec<ListedSnapshot>>(&io::read_to_string(output)?)? {
+        let time = listed.time.parse::<jiff::Timestamp>().map_err(io::Error::other)?;
+        let origin = listed
+            .tags
+            .iter()
+            .find_map(|tag| tag.strip_prefix(ORIGIN_TAG)?.parse::<u64>().ok());
+        all.push(SnapshotSummary {
+            id: listed.id,
+            at_ms: u64::try_from(time.as_millisecond()).unwrap_or(0),
+            origin: origin.unwrap_or(0),
+            ..Default::default()
+        });
+    }
+    all.sort_by_key(|snapshot| snapshot.at_ms);
+    Ok(all)
+}
+
+/// Fails if two clusters have taken turns in a sorted list. The latest snapshot may then be from the one that nobody uses.
+fn check_one_history(all: &[SnapshotSummary]) -> Result<(), CliError> {
+    if let Some(latest) = all.last()
+        && let Some(rival) = latest.rival_in(all)
+    {
+        return Err(CliError::new(
+            Code::BadField,
+            "--snapshot",
+            format!(
+                "a recovered cluster and its original have both written to the repository, last the snapshots {:.8} and {:.8}",
+                rival.id, latest.id
+            ),
+            "choose one with --snapshot; in 'restic snapshots', the recovered cluster has the greater origin tag",
+        ));
+    }
+    Ok(())
 }
 
 fn check_header(start: &[u8], key: &RecoveryKey) -> Result<BackupHeader, BackupError> {
@@ -144,14 +206,14 @@ impl OpenedBackup {
     }
 }
 
-/// The output of `restic dump`. It ends with an error unless restic succeeds. restic prints its own errors and retries.
-struct ResticDump {
+/// The output of a restic command. It ends with an error unless restic succeeds. restic prints its own errors and retries.
+struct ResticOutput {
     process: Child,
     _ca_file: Option<NamedTempFile>,
 }
 
-impl ResticDump {
-    fn start(repository: &Repository, credentials: &Credentials, snapshot: Option<&str>) -> io::Result<Self> {
+impl ResticOutput {
+    fn start(repository: &Repository, credentials: &Credentials, arguments: &[&str]) -> io::Result<Self> {
         let mut command = child_command("restic");
         // The user's own settings, such as RESTIC_PASSWORD_FILE, would override the credentials.
         for (name, _) in std::env::vars_os() {
@@ -166,7 +228,9 @@ impl ResticDump {
             command.env(name, value.as_str());
         }
         // Without a lock, restic writes nothing to the repository.
-        command.args(["dump", "--quiet", "--no-lock", "--no-cache"]);
+        command
+            .args(arguments)
+            .args(["--quiet", "--no-lock", "--no-cache"]);
         let mut ca_file = None;
         if let Some(pem) = credentials.ca_pem() {
             let mut file = NamedTempFile::new()?;
@@ -174,14 +238,7 @@ impl ResticDump {
             command.arg("--cacert").arg(file.path());
             ca_file = Some(file);
         }
-        match snapshot {
-            Some(id) => command.arg(id),
-            None => command.arg("--tag").arg(BackupJob::default().tag()).arg("latest"),
-        };
-        command
-            .arg(CLUSTER_FILE)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped());
+        command.stdin(Stdio::null()).stdout(Stdio::piped());
         Ok(Self {
             process: command.spawn()?,
             _ca_file: ca_file,
@@ -189,7 +246,7 @@ impl ResticDump {
     }
 }
 
-impl Read for ResticDump {
+impl Read for ResticOutput {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self
             .process
@@ -209,10 +266,38 @@ impl Read for ResticDump {
     }
 }
 
-impl Drop for ResticDump {
+impl Drop for ResticOutput {
     fn drop(&mut self) {
         // Both fail only if restic has exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recovery_does_not_choose_between_the_states_of_two_running_clusters() {
+        let cases: [(&[u64], bool); 5] = [
+            (&[], true),
+            (&[0, 0], true),
+            (&[0, 1, 0, 2], true),
+            (&[0, 1, 0], false),
+            (&[0, 1, 0, 1], false),
+        ];
+        for (origins, is_clear) in cases {
+            let newest_first = origins.iter().enumerate().rev().map(|(hour, origin)| {
+                let (time, tag) = (
+                    format!("2026-01-01T0{hour}:00:00.5+02:00"),
+                    format!("origin:{origin}"),
+                );
+                serde_json::json!({"id": hour.to_string(), "time": time, "tags": ["cluster", tag]})
+            });
+            let output = serde_json::to_vec(&Vec::from_iter(newest_first)).expect("JSON");
+            let all = read_snapshots(output.as_slice()).expect("a valid list");
+            assert_eq!(check_one_history(&all).is_ok(), is_clear, "{origins:?}");
+        }
     }
 }

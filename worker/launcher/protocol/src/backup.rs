@@ -18,6 +18,8 @@ pub const CACHE_PATH: &str = "/cache";
 pub const STREAM_PORT: u16 = 7445;
 /// The length that aborts a stream. The rest of the connection is the reason.
 pub const STREAM_ABORT: u32 = u32::MAX;
+/// The prefix of the snapshot tag that holds [`BackupRequest::origin`].
+pub const ORIGIN_TAG: &str = "origin:";
 
 /// An action on the snapshots that have one host name, tag and path. The repository's other snapshots are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,4 +97,12 @@ pub struct SnapshotSummary {
     /// The [`BackupRequest::origin`] of its backup. It is not reported.
     #[serde(skip)]
     pub origin: u64,
+}
+
+impl SnapshotSummary {
+    /// Returns the last snapshot that another cluster has created since the first one of this snapshot's cluster. `all` is sorted by time.
+    pub fn rival_in<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
+        let is_other = |snapshot: &&Self| snapshot.origin != self.origin;
+        all.iter().skip_while(is_other).filter(is_other).last()
+    }
 }

@@ -1,7 +1,7 @@
 //! Decides which snapshots belong to a job, which one is the latest, and which have expired.
 
 use super::error::BackupError;
-use bulkhead_launcher_protocol::backup::{BackupRequest, SnapshotSummary};
+use bulkhead_launcher_protocol::backup::{BackupRequest, ORIGIN_TAG, SnapshotSummary};
 use serde::Deserialize;
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -10,7 +10,6 @@ use std::path::Path;
 const ENTRIES_TAG: &str = "entries:";
 const BYTES_TAG: &str = "bytes:";
 const HOLES_TAG: &str = "holes:";
-const ORIGIN_TAG: &str = "origin:";
 /// The length of restic's ids. The permit of a restore relies on every digit.
 const ID_DIGITS: usize = 64;
 /// How far a snapshot's time may be ahead of this node's clock.
@@ -149,8 +148,7 @@ pub(super) fn check_one_history(
         return Ok(());
     }
     let own = all.iter().rfind(|snapshot| snapshot.origin == origin);
-    let is_other = |snapshot: &&SnapshotSummary| snapshot.origin != latest.origin;
-    match own.or_else(|| all.iter().skip_while(is_other).filter(is_other).last()) {
+    match own.or_else(|| latest.rival_in(all)) {
         Some(rival) => Err(BackupError::TwoHistories(rival.id.clone(), latest.id.clone())),
         None => Ok(()),
     }
