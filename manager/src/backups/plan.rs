@@ -230,10 +230,12 @@ impl<'a> JobPlanner<'a> {
         };
         if self.is_unwanted(operation) || self.is_outdated(task) {
             Some(CANCELED.to_owned())
-        } else if task.volumes.iter().any(|id| {
-            !volumes::existing(job.state, id)
-                .is_ok_and(|volume| !volumes::replicated::stops_tasks(job.state, volume))
-        }) {
+        } else if self.has_excess_scratch_space(task)
+            || task.volumes.iter().any(|id| {
+                !volumes::existing(job.state, id)
+                    .is_ok_and(|volume| !volumes::replicated::stops_tasks(job.state, volume))
+            })
+        {
             Some("its volume was moved, replaced or removed".to_owned())
         } else if message.starts_with("denied:") && self.age_ms(task) >= PLACEMENT_TIMEOUT_MS {
             Some(message.to_owned())
@@ -244,6 +246,14 @@ impl<'a> JobPlanner<'a> {
                 .err()
                 .map(|reason| format!("{}: {reason}", node.name))
         }
+    }
+
+    /// Returns whether `task` has more scratch space than the size of the job's volume, through which a disk limit bounds it.
+    fn has_excess_scratch_space(&self, task: &Task) -> bool {
+        let volume_bytes = self.job.volume().map_or(0, |volume| volume.size_bytes);
+        task.backup
+            .as_ref()
+            .is_some_and(|run| run.scratch_bytes > volume_bytes)
     }
 
     fn is_unwanted(&self, operation: BackupOperation) -> bool {

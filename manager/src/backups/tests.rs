@@ -426,6 +426,16 @@ fn stack_has_a_bounded_backlog_that_leaves_each_job_one_operation() {
 }
 
 #[test]
+fn verification_does_not_keep_its_scratch_space_after_its_volume_is_removed() {
+    let mut cluster = Fixture::new();
+    cluster.edit("data", |volume: &mut Volume| volume.size_bytes = 1 << 30);
+    cluster.start(BACKUP, Verify);
+    assert!(cluster.only_task().desired() < DesiredState::Shutdown);
+    cluster.edit("data", |volume: &mut Volume| volume.removing = true);
+    assert_eq!(cluster.only_task().desired(), DesiredState::Shutdown);
+}
+
+#[test]
 fn repeated_request_does_not_restore_again() {
     let mut cluster = Fixture::new();
     let wanted = RunBackupRequest {
