@@ -143,6 +143,29 @@ pub(crate) fn is_update_fallible(service: &Service) -> bool {
     is_update_in_progress(service) || service.is_monitored_after_update()
 }
 
+/// Describes the host ports of a service.
+pub(crate) fn port_claims(spec: &ServiceSpec) -> BTreeSet<String> {
+    let ports = spec.ports.iter();
+    ports.map(|port| format!("port {}", port.on_host())).collect()
+}
+
+/// Describes the host ports of a service, the named volumes that it writes, and its DNS names.
+pub(crate) fn claims(spec: &ServiceSpec) -> BTreeSet<String> {
+    let mut claims = port_claims(spec);
+    let mounts = spec.volumes.iter();
+    let written = mounts.filter(|mount| !mount.read_only && !mount.source.is_empty());
+    claims.extend(written.map(|mount| format!("volume {}", mount.source)));
+    let aliases = spec.networks.iter().flat_map(|member| &member.aliases);
+    let short_name = spec.name.strip_prefix(&format!("{}_", spec.stack));
+    let names = aliases
+        .chain([&spec.hostname])
+        .map(String::as_str)
+        .chain(short_name);
+    let names = names.filter(|name| !name.is_empty() && !name.contains("{{"));
+    claims.extend(names.map(|name| format!("the name {name}")));
+    claims
+}
+
 /// Returns the specs that a service's tasks run with or may start with: the current spec, those of its live
 /// tasks, and those to which an update or a deployment returns for as long as it can fail.
 pub fn active_specs<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a ServiceSpec> {

@@ -1,6 +1,6 @@
 //! Decides whether changes to the services of a stack stay within the limits that an administrator has set.
 //!
-//! Every request and every automatic rollback goes through [`check`]. A stack can be above its limits, because
+//! Every request and every automatic rollback goes through the same check. A stack can be above its limits, because
 //! lowering a limit stops nothing. Its services may then shrink or stay as they are, but may not grow.
 
 pub(crate) mod disk;
@@ -108,12 +108,25 @@ pub(crate) enum DeployPermissionScope {
 /// is removed.
 pub(crate) type SpecChanges<'a> = BTreeMap<&'a str, Option<&'a ServiceSpec>>;
 
+/// The specs that the services of a failed deployment get together, keyed by service name.
+pub(crate) type ReturningSpecs<'a> = BTreeMap<&'a str, &'a ServiceSpec>;
+
 /// Returns the resource limits of `stack` that `changes` violate. `state` must be the unfiltered cluster
 /// state.
 pub(crate) fn check(
     state: &State,
     stack: &str,
     changes: &SpecChanges<'_>,
+    scope: DeployPermissionScope,
+) -> Vec<StackLimitViolation> {
+    check_with_returning(state, stack, changes, &ReturningSpecs::new(), scope)
+}
+
+fn check_with_returning(
+    state: &State,
+    stack: &str,
+    changes: &SpecChanges<'_>,
+    returning: &ReturningSpecs<'_>,
     scope: DeployPermissionScope,
 ) -> Vec<StackLimitViolation> {
     let mut limits = limits_of(state, stack).cloned().unwrap_or_default();
@@ -162,7 +175,9 @@ pub(crate) fn check(
             .clone()
             .any(|(old, new)| needed(new) > old.map_or(0, needed))
         {
-            violations.extend(resource.violation(&limits, || resource.total(state, &services, changes)));
+            violations.extend(resource.violation(&limits, || {
+                resource.total_with_returning(state, &services, changes, returning)
+            }));
         }
     }
     violations
@@ -170,14 +185,36 @@ pub(crate) fn check(
 
 /// Returns the stack limits that a service's automatic rollback would violate. The spec `rollback` has an
 /// older task template, and the service's current priority and number of replicas.
-pub(crate) fn check_rollback(state: &State, rollback: &ServiceSpec) -> Vec<StackLimitViolation> {
+pub(crate) fn check_rollback(
+    state: &State,
+    rollback: &ServiceSpec,
+    returning: &ReturningSpecs<'_>,
+) -> Vec<StackLimitViolation> {
     if rollback.stack.is_empty() {
         return Vec::new();
     }
     let changes = SpecChanges::from([(rollback.name.as_str(), Some(rollback))]);
-    let mut violations = check(state, &rollback.stack, &changes, DeployPermissionScope::Cluster);
+    let mut violations = check_with_returning(
+        state,
+        &rollback.stack,
+        &changes,
+        returning,
+        DeployPermissionScope::Cluster,
+    );
     violations.extend(disk::unlimited_mount(state, &[], rollback));
     violations
+}
+
+/// Returns whether a total of `stack` is above its limit once services have the `returning` specs.
+pub(crate) fn lacks_room(state: &State, stack: &str, returning: &ReturningSpecs<'_>) -> bool {
+    let Some(limits) = limits_of(state, stack) else {
+        return false;
+    };
+    let services = services_of(state, stack);
+    LimitedResource::ALL.into_iter().any(|resource| {
+        let total = || resource.total_with_returning(state, &services, &SpecChanges::new(), returning);
+        resource.violation(limits, total).is_some()
+    })
 }
 
 /// Returns a limit of its stack that a one-off task of `spec` would violate. `state` must be the unfiltered cluster state.

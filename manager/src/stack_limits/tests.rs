@@ -348,7 +348,7 @@ fn automatic_rollback_cannot_exceed_the_limits_of_the_stack() {
             rollback.priority, 0,
             "the older priority was not approved for more replicas"
         );
-        let violations = check_rollback(&state, &rollback);
+        let violations = check_rollback(&state, &rollback, &ReturningSpecs::new());
         assert_eq!(
             Vec::from_iter(violations.iter().map(|violation| violation.rule)),
             expected

@@ -7,7 +7,7 @@ use bulkhead_proto::constraint::{PlacementConstraint, TaskSecretAccess};
 use bulkhead_proto::wire::{DesiredState, Node, Resources, Service, ServiceSpec, StackLimits, Task};
 use bulkhead_raft::state::State;
 
-use super::{SpecChanges, StackLimitRule, StackLimitViolation, desired_spec};
+use super::{ReturningSpecs, SpecChanges, StackLimitRule, StackLimitViolation, desired_spec};
 use crate::queries::is_on_down_node;
 
 /// A resource, such as memory or CPU, whose total use an administrator can limit for a stack.
@@ -64,11 +64,27 @@ impl LimitedResource {
         services: &BTreeMap<&str, &Service>,
         changes: &SpecChanges<'_>,
     ) -> u64 {
+        self.total_with_returning(state, services, changes, &ReturningSpecs::new())
+    }
+
+    /// Like [`Self::total`], but the replicas that the `returning` specs replace do not count. The failed deployment was
+    /// allowed the same overlap.
+    pub(super) fn total_with_returning(
+        self,
+        state: &State,
+        services: &BTreeMap<&str, &Service>,
+        changes: &SpecChanges<'_>,
+        returning: &ReturningSpecs<'_>,
+    ) -> u64 {
         let needed = |spec: Option<&ServiceSpec>| spec.map_or(0, |spec| self.needed(state, spec));
         let existing = services.iter().map(|(name, &service)| {
+            let (replicas, one_offs) = self.held(state, service);
+            if let Some(spec) = returning.get(*name) {
+                return self.needed(state, spec).saturating_add(one_offs);
+            }
             let before = needed(desired_spec(service));
             let after = changes.get(name).map_or(before, |spec| needed(*spec));
-            match self.held(state, service) {
+            match replicas.saturating_add(one_offs) {
                 held if held > before => after.max(held),
                 _ => after,
             }
@@ -78,11 +94,11 @@ impl LimitedResource {
         existing.chain(created).fold(0, u64::saturating_add)
     }
 
-    /// Returns the amount of this resource that the tasks of `service` hold. A replica counts once, even
+    /// Returns the amount of this resource that the replicas and the one-off tasks of `service` hold. A replica counts once, even
     /// while its old and its new task both exist.
     ///
     /// A task that is pending or has exited counts until it is told to stop, because its spec can still run.
-    fn held(self, state: &State, service: &Service) -> u64 {
+    fn held(self, state: &State, service: &Service) -> (u64, u64) {
         let is_placed =
             |task: &Task| task.is_live() && !task.node_id.is_empty() && !is_on_down_node(state, task);
         let is_counted = |task: &&Task| task.desired() <= DesiredState::Running || is_placed(task);
@@ -99,7 +115,7 @@ impl LimitedResource {
                 one_offs = one_offs.saturating_add(amount.unwrap_or(0));
             }
         }
-        slots.into_values().fold(one_offs, u64::saturating_add)
+        (slots.into_values().fold(0, u64::saturating_add), one_offs)
     }
 
     /// Returns a violation if the stack has a limit for this resource, and `total` exceeds it.

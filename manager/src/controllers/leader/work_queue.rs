@@ -363,6 +363,7 @@ impl UnprocessedStateChanges {
             let networks =
                 |service: Option<&'a Service>| service.and_then(current_spec).map(|spec| &spec.networks);
             self.networks_changed |= networks(old) != networks(new);
+            self.networks_changed |= old.and_then(Service::fallible_revision).is_some();
             let versions =
                 |service: Option<&'a Service>| service.into_iter().flat_map(|service| &service.versions);
             self.values_released |=

@@ -63,11 +63,19 @@ fn end_future_access(user: &User, time: ObservedTime) -> Option<AtomicChangeSet>
     })
 }
 
-/// Deletes stack networks that no service uses anymore. Networks that a user created are kept.
+/// Deletes stack networks that no service uses or can roll back to. Networks that a user created are kept.
 pub(crate) fn delete_unused_networks(state: &State) -> ControllerPlan {
+    let previous = state
+        .services()
+        .filter_map(|service| service.fallible_revision()?.previous.as_ref());
+    let needed = BTreeSet::from_iter(
+        previous
+            .flat_map(|spec| &spec.networks)
+            .map(|member| &member.network_id),
+    );
     let stack_networks = state
         .all::<Network>()
-        .filter(|network| !network.stack.is_empty() && !network.keep_unused);
+        .filter(|network| !network.stack.is_empty() && !network.keep_unused && !needed.contains(&network.id));
     let unused = stack_networks.filter(|network| state.users_of::<Service>(*network).next().is_none());
     unused.map(AtomicChangeSet::deleting).collect()
 }

@@ -26,8 +26,9 @@ use crate::api::control::workloads::progress::summarize_replicas;
 use crate::api::control::workloads::services::in_use;
 use crate::ownership::hosts::routed_specs;
 use crate::plan::{AtomicChangeSet, ControllerPlan, written};
-use crate::queries::replica_tasks;
+use crate::queries::{claims, replica_tasks};
 use crate::sites::target_ports;
+use crate::stack_limits::{self, ReturningSpecs};
 
 /// Interval at which the leader examines a deployment that is in progress.
 pub(crate) const POLL_INTERVAL_MS: i64 = 100;
@@ -106,18 +107,14 @@ pub(crate) fn with_deferred_settings(service: &Service) -> Service {
 fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(&'a Service, Service)> {
     let latest = || services.iter().filter_map(|service| service.revisions.last());
     let number = latest().map(|part| part.number).max().unwrap_or(0);
-    let (mut members, mut changes) = (Vec::new(), Vec::new());
-    for &service in services {
-        match service.open_revision() {
-            Some(part) if part.number == number => members.push((service, part)),
-            // The deployment that has superseded this one does not have the service.
-            Some(part) => {
-                let mut new = give_up(state, service, part, &Failure::default(), now_ms);
-                edit_revision(&mut new, |part| part.set_state(RevisionState::Superseded));
-                changes.push((service, new));
-            }
-            None => {}
-        }
+    let open = services
+        .iter()
+        .filter_map(|&service| Some((service, service.open_revision()?)));
+    let (members, superseded): (Vec<_>, Vec<_>) = open.partition(|(_, part)| part.number == number);
+    // The deployment that has superseded theirs does not have these services.
+    let mut changes = give_up(state, services, &superseded, &Failure::default(), now_ms);
+    for (_, new) in &mut changes {
+        edit_revision(new, |part| part.set_state(RevisionState::Superseded));
     }
     if members.is_empty() {
         changes.extend(monitor(state, services, number, now_ms));
@@ -145,14 +142,20 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
             task_id: part.failed_task_id.clone(),
         }),
     };
+    let next = match next {
+        Ok(next) => next,
+        Err(failure) => {
+            changes.extend(give_up(state, services, &members, &failure, now_ms));
+            return changes;
+        }
+    };
     for (service, part) in members {
         let new = match &next {
-            Err(failure) => give_up(state, service, part, failure, now_ms),
-            Ok(Next::Release(ids)) if !ids.contains(&service.id) => continue,
-            Ok(Next::Succeed) if must_wait => continue,
+            Next::Release(ids) if !ids.contains(&service.id) => continue,
+            Next::Succeed if must_wait => continue,
             // A removal cannot be undone, so the success must be committed first.
-            Ok(Next::Succeed) if part.is_pruned && !kept.is_empty() => continue,
-            Ok(next) => {
+            Next::Succeed if part.is_pruned && !kept.is_empty() => continue,
+            Next::Release(_) | Next::Succeed => {
                 let mut new = with_deferred_settings(service);
                 new.removing = part.is_pruned;
                 let is_added = part.previous.is_none() && service.update.is_none();
@@ -217,18 +220,18 @@ fn monitor<'a>(
         && members.iter().any(|(service, part)| {
             update::is_still_monitored(part.monitored_until, now_ms) || service.is_monitored_after_update()
         });
-    let changes = monitored().filter_map(|(service, part)| match &failure {
-        Some(failure) if part.number == number => {
-            Some((service, give_up(state, service, part, failure, now_ms)))
-        }
-        None if part.number == number && continues => None,
-        Some(_) | None => {
+    let mut changes = Vec::new();
+    for (service, part) in monitored() {
+        if part.number != number || (failure.is_none() && !continues) {
             let mut new = service.clone();
             end_monitoring(&mut new);
-            Some((service, new))
+            changes.push((service, new));
         }
-    });
-    changes.collect()
+    }
+    if let Some(failure) = failure {
+        changes.extend(give_up(state, services, &members, &failure, now_ms));
+    }
+    changes
 }
 
 /// Returns whether the service counts as ready before its monitor period has ended.
@@ -511,28 +514,104 @@ pub(crate) fn unready_dependency<'a>(
     })
 }
 
-/// Returns the service after its deployment has failed. A new service and a job that has started keep their specs.
-fn give_up(
+/// A service of a failed deployment.
+struct FailedMember<'a> {
+    service: &'a Service,
+    is_added: bool,
+    /// The service with its previous spec, or why it cannot have it. A new service and a job that has started have neither.
+    restored: Option<Result<Service, String>>,
+}
+
+impl FailedMember<'_> {
+    fn restored_spec(&self) -> Option<&ServiceSpec> {
+        current_spec(self.restored.as_ref()?.as_ref().ok()?)
+    }
+}
+
+/// Returns the `members` of a failed deployment, in a stack with these `services`, each with its new value.
+///
+/// The deployment may have moved a port or a share of a limit between them, so each is checked against what the others become.
+fn give_up<'a>(
     state: &State,
-    service: &Service,
-    part: &StackRevision,
+    services: &[&Service],
+    members: &[(&'a Service, &StackRevision)],
     failure: &Failure,
     now_ms: i64,
-) -> Service {
-    let previous = part.previous.as_ref().filter(|_| part.is_held || !part.is_job);
-    let restored = previous.map(|previous| restore(state, service, part, previous, &failure.message, now_ms));
-    let (mut new, result, message) = match restored {
-        Some(Ok(new)) => (new, RevisionState::RolledBack, failure.message.clone()),
-        Some(Err(reason)) => {
-            let name = service.name().unwrap_or_default();
-            let message = format!("{}; cannot roll back {name}: {reason}", failure.message);
-            (service.clone(), RevisionState::Failed, message)
+) -> Vec<(&'a Service, Service)> {
+    let mut failed = Vec::from_iter(members.iter().map(|&(service, part)| {
+        let previous = part.previous.as_ref().filter(|_| part.is_held || !part.is_job);
+        FailedMember {
+            service,
+            is_added: part.previous.is_none(),
+            restored: previous
+                .map(|previous| restore(state, service, part, previous, &failure.message, now_ms)),
         }
-        None => (
-            without_site_ports(state, service),
-            RevisionState::Failed,
-            failure.message.clone(),
-        ),
+    }));
+    // An earlier transaction may have handled a part of the deployment.
+    let ended_as = |result: RevisionState| {
+        Vec::from_iter(services.iter().filter_map(|&service| {
+            let last = service.revisions.last().filter(|last| last.state() == result)?;
+            current_spec(service).filter(|_| members.iter().any(|(_, part)| part.number == last.number))
+        }))
+    };
+    let (returned, left) = (
+        ended_as(RevisionState::RolledBack),
+        ended_as(RevisionState::Failed),
+    );
+    // A service that cannot return keeps what it has, which another one may have counted on.
+    loop {
+        let restored = failed.iter().filter_map(FailedMember::restored_spec);
+        let restored = Vec::from_iter(restored.chain(returned.iter().copied()));
+        let mut returning: ReturningSpecs<'_> = restored
+            .iter()
+            .chain(&left)
+            .map(|&spec| (spec.name.as_str(), spec))
+            .collect();
+        let lacks_room = restored
+            .first()
+            .is_some_and(|spec| stack_limits::lacks_room(state, &spec.stack, &returning));
+        let planned = Vec::from_iter(failed.iter().map(|member| match &member.restored {
+            Some(Ok(new)) => new.clone(),
+            Some(Err(_)) => member.service.clone(),
+            None => make_way(state, member, &restored, lacks_room, now_ms),
+        }));
+        for (member, new) in failed.iter().zip(&planned) {
+            let changed = current_spec(new).filter(|_| new != member.service);
+            returning.extend(changed.map(|spec| (spec.name.as_str(), spec)));
+        }
+        let refusals = Vec::from_iter(failed.iter().map(|member| {
+            check_rollback(
+                state,
+                current_spec(member.service)?,
+                member.restored_spec()?,
+                &returning,
+            )
+            .err()
+        }));
+        if refusals.iter().all(Option::is_none) {
+            let results = failed.iter().zip(planned);
+            return results
+                .map(|(member, new)| (member.service, record_failure(member, new, failure)))
+                .collect();
+        }
+        for (member, refusal) in failed.iter_mut().zip(refusals) {
+            if let Some(reason) = refusal {
+                member.restored = Some(Err(reason));
+            }
+        }
+    }
+}
+
+/// Ends the revision of `member` in its `new` value.
+fn record_failure(member: &FailedMember<'_>, mut new: Service, failure: &Failure) -> Service {
+    let (result, message) = match &member.restored {
+        Some(Ok(_)) => (RevisionState::RolledBack, failure.message.clone()),
+        Some(Err(reason)) => {
+            let name = member.service.name().unwrap_or_default();
+            let message = format!("{}; cannot roll back {name}: {reason}", failure.message);
+            (RevisionState::Failed, message)
+        }
+        None => (RevisionState::Failed, failure.message.clone()),
     };
     edit_revision(&mut new, |part| {
         part.set_state(result);
@@ -547,19 +626,55 @@ fn give_up(
     new
 }
 
-/// Returns a new service of a failed deployment, scaled to 0 if it would keep port 80 or 443 from the routes that it was to replace.
-fn without_site_ports(state: &State, service: &Service) -> Service {
-    let mut new = service.clone();
-    if let Some(spec) = new.versions.last_mut().and_then(|version| version.spec.as_mut())
-        && spec.published_site_port().is_some()
-        && routed_specs(state).next().is_some()
-    {
-        (spec.replicas, spec.global) = (0, false);
-    }
-    new
+/// Returns whether the tasks of two specs can be in each other's way: both write a volume, have a name or a port, or reserve resources.
+fn compete(first: &ServiceSpec, second: &ServiceSpec) -> bool {
+    let reserves = |spec: &ServiceSpec| {
+        let reserved = spec.reservation.unwrap_or_default();
+        reserved.cpu_millis > 0 || reserved.memory_bytes > 0 || !spec.resources.is_empty()
+    };
+    !claims(first).is_disjoint(&claims(second)) || (reserves(first) && reserves(second))
 }
 
-/// Returns the service with the spec `previous`, or the reason why it cannot have it.
+/// Returns a service that has no spec to return to. It is scaled to 0 if it would keep a port from the `restored` specs or from the
+/// routes that it was to replace. An added service also stops if it competes with those specs, or if its stack `lacks_room` for it.
+/// Any other keeps running, because the tasks of the failed version may need it until they are replaced.
+fn make_way(
+    state: &State,
+    member: &FailedMember<'_>,
+    restored: &[&ServiceSpec],
+    lacks_room: bool,
+    now_ms: i64,
+) -> Service {
+    let service = member.service;
+    let mut new = service.clone();
+    let Some(spec) = new.versions.last_mut().and_then(|version| version.spec.as_mut()) else {
+        return new;
+    };
+    let mut needed = restored.iter().flat_map(|other| &other.ports);
+    let blocks_port = needed.any(|port| spec.ports.iter().any(|own| own.on_host() == port.on_host()));
+    let blocks_routes = spec.published_site_port().is_some() && routed_specs(state).next().is_some();
+    let is_in_the_way = lacks_room || restored.iter().any(|other| compete(spec, other));
+    if (member.is_added && is_in_the_way) || blocks_port || blocks_routes {
+        (spec.replicas, spec.global) = (0, false);
+    }
+    if !blocks_port {
+        return new;
+    }
+    // A service owns its ports even without replicas. Nobody has signed the spec without them.
+    let mut unpublished = spec.clone();
+    unpublished.ports.clear();
+    unpublished.definition.clear();
+    revision::prune_versions(&mut new, &in_use(state, service));
+    match revision::add_version(new, unpublished, now_ms) {
+        Ok(revised) => Service {
+            update: service.update.clone(),
+            ..revised
+        },
+        Err(_) => service.clone(),
+    }
+}
+
+/// Returns the service with the spec `previous`, or the reason why it cannot have it. The caller applies [`check_rollback`].
 fn restore(
     state: &State,
     service: &Service,
@@ -591,8 +706,8 @@ fn restore(
     if !spec.networks.iter().all(is_usable) {
         spec.networks.clone_from(&current.networks);
     }
-    check_rollback(state, current, &spec)?;
     let mut new = service.clone();
+    let starts_tasks = spec.global || spec.replicas > 0;
     let keeps_tasks = task_template(current) == task_template(&spec);
     if keeps_tasks {
         revision::share_routes(&mut new, &spec);
@@ -605,8 +720,10 @@ fn restore(
         }
         new = revision::add_version(new, spec, now_ms).map_err(|error| error.to_string())?;
     }
-    // Running tasks must not stop for replacements that no worker would start.
-    check_signed(state, &[replace(new.clone())], now_ms).map_err(|status| status.message().to_owned())?;
+    // Running tasks must not stop for replacements that no worker would start. The unsigned spec from `make_way` has none.
+    if starts_tasks {
+        check_signed(state, &[replace(new.clone())], now_ms).map_err(|status| status.message().to_owned())?;
+    }
     if keeps_tasks && !part.is_held {
         return Ok(new);
     }

@@ -29,7 +29,7 @@ use crate::ownership::hosts::find_conflict;
 use crate::ownership::ports::find_taken_port;
 use crate::plan::{AtomicChangeSet, ControllerPlan, written};
 use crate::queries::{is_update_fallible, is_update_in_progress};
-use crate::stack_limits;
+use crate::stack_limits::{self, ReturningSpecs};
 use crate::volumes::anonymous;
 use crate::wall_clock::ObservedTime;
 
@@ -433,7 +433,7 @@ impl<'a> ReconcilePass<'a> {
         let older = object::rollback_target(self.service).and_then(|version| version.spec.as_ref());
         let older = older.ok_or("there is no previous spec")?;
         let rollback = with_task_template(self.spec, older);
-        check_rollback(self.state, self.spec, &rollback)?;
+        check_rollback(self.state, self.spec, &rollback, &ReturningSpecs::new())?;
         let mut restored = self.service.clone();
         restored.versions.push(revision::version(
             self.latest_version + 1,
@@ -521,6 +521,7 @@ pub(super) fn check_rollback(
     state: &State,
     current: &wire::ServiceSpec,
     rollback: &wire::ServiceSpec,
+    returning: &ReturningSpecs<'_>,
 ) -> Result<(), String> {
     if rollback.image_id != current.image_id {
         check_restored_image(state, rollback)?;
@@ -532,11 +533,12 @@ pub(super) fn check_rollback(
     if let Some(conflict) = find_conflict(state, rollback, Some(current)) {
         return Err(conflict.to_string());
     }
-    if let Some(violation) = stack_limits::check_rollback(state, rollback).first() {
+    if let Some(violation) = stack_limits::check_rollback(state, rollback, returning).first() {
         return Err(violation.to_string());
     }
     let others = state.services().filter_map(current_spec);
     let others = others.filter(|other| other.name != current.name);
+    let others = others.map(|other| returning.get(other.name.as_str()).copied().unwrap_or(other));
     match find_port_conflict(others, rollback, &current.ports) {
         None => Ok(()),
         Some((other, port)) => Err(format!("its port {port} is now published by {}", other.name)),

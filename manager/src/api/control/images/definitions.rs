@@ -409,16 +409,24 @@ mod tests {
     }
 
     #[test]
-    fn failed_deployment_returns_only_to_a_signed_definition() {
+    fn failed_deployment_starts_tasks_only_from_a_signed_definition() {
+        let unsigned = |global| ServiceSpec {
+            replicas: 0,
+            global,
+            definition: Vec::new(),
+            ..spec("stopped")
+        };
         for (previous, result, runs) in [
-            ("old", RevisionState::RolledBack, "old"),
-            ("revoked", RevisionState::Failed, "current"),
+            (spec("old"), RevisionState::RolledBack, "old"),
+            (spec("revoked"), RevisionState::Failed, "current"),
+            (unsigned(false), RevisionState::RolledBack, "stopped"),
+            (unsigned(true), RevisionState::Failed, "current"),
         ] {
             let (mut state, Service { id, .. }) = cluster();
             let mut service = state.by_id::<Service>(&id).expect("stored").clone();
             service.revisions.push(StackRevision {
                 number: 1,
-                previous: Some(spec(previous)),
+                previous: Some(previous),
                 ..StackRevision::default()
             });
             service.update = Some(UpdateStatus {

@@ -13,6 +13,7 @@ use super::revisions::{is_finished_job, is_pruned};
 use crate::api::control::check;
 use crate::api::control::object::current_spec;
 use crate::controllers::scheduler::find_blocked_by_pruned;
+use crate::queries::{claims, port_claims};
 
 /// Gives each held service a spec that suits both its old and its new tasks, and leaves the rest of the change to the
 /// leader. That spec passes the checks of the commit, and the leader adds no replica, network or client to it.
@@ -181,27 +182,4 @@ pub(super) fn check_pruned(state: &State, written: &[WrittenService<'_>]) -> Res
             "scale the services to prune to 0 with `bulkhead service scale`, and deploy again; or add a worker",
         )),
     }
-}
-
-/// Describes the host ports of a service.
-fn port_claims(spec: &ServiceSpec) -> BTreeSet<String> {
-    let ports = spec.ports.iter();
-    ports.map(|port| format!("port {}", port.on_host())).collect()
-}
-
-/// Describes the host ports of a service, the named volumes that it writes, and its DNS names.
-fn claims(spec: &ServiceSpec) -> BTreeSet<String> {
-    let mut claims = port_claims(spec);
-    let mounts = spec.volumes.iter();
-    let written = mounts.filter(|mount| !mount.read_only && !mount.source.is_empty());
-    claims.extend(written.map(|mount| format!("volume {}", mount.source)));
-    let aliases = spec.networks.iter().flat_map(|member| &member.aliases);
-    let short_name = spec.name.strip_prefix(&format!("{}_", spec.stack));
-    let names = aliases
-        .chain([&spec.hostname])
-        .map(String::as_str)
-        .chain(short_name);
-    let names = names.filter(|name| !name.is_empty() && !name.contains("{{"));
-    claims.extend(names.map(|name| format!("the name {name}")));
-    claims
 }

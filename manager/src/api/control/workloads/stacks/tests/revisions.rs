@@ -5,8 +5,8 @@ use bulkhead_proto::backup::{BackupSettings, HOUR_MS, job_specs};
 use bulkhead_proto::wire::change::Change;
 use bulkhead_proto::wire::{
     Cluster, Dependency, DependencyState, DeployStackRequest, DesiredState, HealthCheck, IngressRoute,
-    PublishedPort, RestartCondition, RestartPolicy, RevisionState, Service, ServiceSpec, Task, TaskState,
-    TaskStatus, UpdateServiceRequest, UpdateState, UpdateStatus, VolumeMount,
+    PublishedPort, RestartCondition, RestartPolicy, RevisionState, Service, ServiceSpec, Stack, StackLimits,
+    Task, TaskState, TaskStatus, UpdateServiceRequest, UpdateState, UpdateStatus, VolumeMount,
 };
 use bulkhead_raft::state::{State, create, current_spec, replace};
 
@@ -14,7 +14,7 @@ use super::{commit, deploy, image, request, spec, state, summarize, with_secret}
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::testing::{apply_plan, assert_error};
 use crate::api::control::workloads::services;
-use crate::controllers::orchestrator::{deployment, one_off, revision};
+use crate::controllers::orchestrator::{delete_unused_networks, deployment, one_off, revision};
 use crate::plan::ControllerPlan;
 use crate::testing;
 
@@ -698,4 +698,116 @@ fn released_port_or_host_name_is_free_only_when_nothing_can_roll_back_to_it() {
             assert_taken(&state);
         }
     }
+}
+
+/// Fails the deployment through `proxy`. The leader commits one service at a time, and starts with `first`.
+fn fail_proxy(state: &mut State, first: usize) {
+    end_update(state, "shop_proxy", UpdateState::Paused, 0);
+    let mut steps = deployment::plan(state, &ControllerPlan::default(), 9).steps;
+    testing::commit(state, steps.remove(first).changes);
+    lead(state);
+    assert_eq!(results(state, "shop_web")[1], RevisionState::RolledBack);
+}
+
+#[test]
+fn failed_deployment_returns_a_port_that_it_has_moved_to_another_service() {
+    for names in [&["web"][..], &["web", "proxy"][..]] {
+        for (is_late, first) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
+            let mut state = state([image(1, "web:1")]);
+            let mut old = checked_stack(5, names, "web:1");
+            publish(&mut old.services[0]);
+            commit(&mut state, &old);
+            lead(&mut state);
+            let mut new = checked_stack(6, &["web", "proxy"], "web:1");
+            publish(&mut new.services[1]);
+            new.services[1].replicas = u32::from(!is_late);
+            commit(&mut state, &new);
+            if is_late {
+                for name in ["shop_web", "shop_proxy"] {
+                    end_update(&mut state, name, UpdateState::Completed, 0);
+                }
+                lead(&mut state);
+                assert_eq!(results(&state, "shop_web"), [RevisionState::Succeeded; 2]);
+            }
+            fail_proxy(&mut state, first);
+            let [web, proxy] =
+                ["shop_web", "shop_proxy"].map(|name| current_spec(service(&state, name)).expect("a spec"));
+            assert_eq!((web.ports.len(), proxy.ports.len(), proxy.replicas), (1, 0, 0));
+            for file in [old, new] {
+                deploy(&state, &request(7, file.services)).expect("either file can follow");
+            }
+        }
+    }
+}
+
+#[test]
+fn added_service_is_stopped_only_if_that_lets_the_others_return_within_the_limits() {
+    for (limit, first, expected) in [(1, 0, [1, 0]), (1, 1, [1, 0]), (2, 0, [1, 1])] {
+        let mut state = state([image(1, "web:1")]);
+        commit(&mut state, &request(5, vec![spec("web", &[])]));
+        observe(&mut state, 21, "shop_web", TaskState::Running);
+        let mut new = request(6, vec![spec("web", &[]), spec("proxy", &[])]);
+        new.services[0].replicas = 0;
+        commit(&mut state, &new);
+        let limited = Stack {
+            meta: None,
+            id: vec![30; 16],
+            name: "shop".into(),
+            limits: Some(StackLimits {
+                replicas: Some(limit),
+                ..Default::default()
+            }),
+        };
+        testing::commit(&mut state, vec![create(limited)]);
+        observe(&mut state, 22, "shop_proxy", TaskState::Starting);
+        fail_proxy(&mut state, first);
+        let replicas = ["shop_web", "shop_proxy"]
+            .map(|name| current_spec(service(&state, name)).expect("a spec").replicas);
+        assert_eq!(replicas, expected);
+    }
+}
+
+#[test]
+fn added_service_is_stopped_if_it_has_taken_over_a_volume_a_name_or_a_reservation() {
+    let edits: [fn(&mut ServiceSpec); 3] = [
+        |spec| {
+            spec.volumes.push(VolumeMount {
+                source: "shop_data".into(),
+                path: "/data".into(),
+                ..Default::default()
+            });
+        },
+        |spec| spec.hostname = "primary".into(),
+        |spec| spec.reservation.get_or_insert_default().memory_bytes = 64 << 20,
+    ];
+    for (edit, first) in edits.into_iter().flat_map(|edit| [(edit, 0), (edit, 1)]) {
+        let mut state = state([image(1, "web:1")]);
+        let mut old = request(5, vec![spec("web", &[])]);
+        edit(&mut old.services[0]);
+        commit(&mut state, &old);
+        observe(&mut state, 21, "shop_web", TaskState::Running);
+        let mut new = request(6, vec![spec("web", &[]), spec("proxy", &[])]);
+        edit(&mut new.services[1]);
+        commit(&mut state, &new);
+        fail_proxy(&mut state, first);
+        let replicas = ["shop_web", "shop_proxy"]
+            .map(|name| current_spec(service(&state, name)).expect("a spec").replicas);
+        assert_eq!(replicas, [1, 0], "{:?}", old.services);
+    }
+}
+
+#[test]
+fn network_is_deleted_only_when_nothing_can_roll_back_to_it() {
+    let mut state = state([image(1, "web:1")]);
+    for (id, network) in [(5, "shop_a"), (6, "shop_b")] {
+        let mut file = checked_stack(id, &["web"], "web:1");
+        file.services[0].networks = spec("web", &[network]).networks;
+        commit(&mut state, &file);
+        assert!(delete_unused_networks(&state).steps.is_empty());
+        end_update(&mut state, "shop_web", UpdateState::Completed, 0);
+        lead(&mut state);
+        assert!(delete_unused_networks(&state).steps.is_empty());
+    }
+    lead_at(&mut state, 5_009);
+    assert_eq!(delete_unused_networks(&state).steps.len(), 1);
 }
