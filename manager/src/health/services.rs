@@ -27,7 +27,7 @@ const START_GRACE_MS: i64 = 10 * MINUTE_MS;
 pub(super) const DEPENDENCY_GRACE_MS: i64 = 10 * MINUTE_MS;
 /// Time for which a replica may have no usable node, such as while an update frees the resources that it needs.
 const PLACEMENT_GRACE_MS: i64 = 30_000;
-/// Time for which a running task may report a problem with its routes, such as while its application starts.
+/// Time for which a running task may report a problem with its routes or ports, such as while its application starts.
 const ROUTE_GRACE_MS: i64 = MINUTE_MS;
 const NO_ADDRESSES: &str =
     "it waits for virtual addresses; if this lasts, its stack or the cluster has none left";
@@ -160,20 +160,22 @@ impl<'a> ObservedService<'a> {
         conditions
     }
 
-    /// Returns a condition if the service has routes, and all of its running tasks keep reporting a problem.
+    /// Returns a condition if the service has routes or published ports, and all of its running tasks keep reporting
+    /// a problem.
     fn failing_route(&self, serving: &[&'a Task]) -> Option<Condition> {
         let has_problem = |task: &&Task| {
             task.status
                 .as_ref()
                 .is_some_and(|status| !status.message.is_empty())
         };
-        if self.spec.ingress.is_empty() || !serving.iter().all(has_problem) {
+        let is_internal = self.spec.ingress.is_empty() && self.spec.ports.is_empty();
+        if is_internal || !serving.iter().all(has_problem) {
             return None;
         }
         let first = *serving.iter().min_by_key(|task| updated_at(**task))?;
         let (name, since_ms) = (&self.spec.name, updated_at(first));
         self.observed.has_lasted(since_ms, ROUTE_GRACE_MS).then(|| {
-            let summary = format!("service {name} runs, but cannot serve all of its routes");
+            let summary = format!("service {name} runs, but cannot serve all of its routes or ports");
             let condition = Condition::new(Code::ServiceRouteFailing, Warning, summary)
                 .since(since_ms)
                 .because(&self.describe(first));

@@ -340,6 +340,7 @@ impl ProxyState {
         self.ports.share_localhost();
         self.ports.close_broken_ports()
             || !self.port_errors.is_empty()
+            || !self.ports.foreign.is_empty()
             || self.health.has_failed != self.is_health_port_closed
     }
 
@@ -396,6 +397,7 @@ pub(crate) fn open_ports(
     );
     let mut errors = take_reserved(&mut wanted, reserved, ports.address);
     errors.extend(ports.publish(&wanted));
+    errors.extend(ports.foreign_host_ports(config));
     ports.share_localhost();
     let state = |is_closed: bool, is_local: bool| match (is_closed, is_local) {
         (true, _) => PortState::Closed,
@@ -408,7 +410,8 @@ pub(crate) fn open_ports(
         .filter(|(bind, _)| sites.scheme_of(bind.port).is_none())
     {
         let is_local = backends.iter().any(|backend| backend.node_address.is_none());
-        states.insert(bind.port, state(errors.contains_key(&bind.port), is_local));
+        let is_closed = errors.contains_key(&bind.port) || ports.foreign.contains(bind);
+        states.insert(bind.port, state(is_closed, is_local));
     }
     // Port 80 only redirects, so it must not make a node healthy on its own.
     let lacks_https = errors.contains_key(&sites.ports.port(Scheme::Https));

@@ -25,9 +25,9 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::ingress::SITE_PORTS;
 use bulkhead_proto::port::{HostPort, listens_on};
-use bulkhead_proto::wire::{ProxyConfig, PublishedPort};
+use bulkhead_proto::wire::{ProxyConfig, PublishMode, PublishedPort};
 use rustix::net::sockopt;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -64,15 +64,16 @@ impl BindAddress {
 }
 
 /// Returns a user-facing explanation of a bind error.
-fn describe_bind_error(error: &io::Error) -> String {
-    match error.kind() {
+fn describe_bind_error(port: HostPort, error: &io::Error) -> String {
+    let reason: String = match error.kind() {
         io::ErrorKind::AddrInUse => {
             "another process on this node is using the port; stop that process or publish another port".into()
         }
         io::ErrorKind::PermissionDenied => "ports below 1024 need the capability NET_BIND_SERVICE".into(),
         io::ErrorKind::AddrNotAvailable => "the IP address to bind is not assigned to this node".into(),
         _ => error.to_string(),
-    }
+    };
+    format!("host port {port} cannot be opened: {reason}")
 }
 
 /// The published ports of this node.
@@ -81,6 +82,8 @@ pub(crate) struct IngressProxy {
     pub(crate) address: IpAddr,
     pub(crate) mesh: Arc<ServiceMesh>,
     ports: BTreeMap<BindAddress, PublishedPortListener>,
+    /// The ports whose listen address this node lacks. It can get the address at any time.
+    pub(crate) foreign: BTreeSet<BindAddress>,
     /// See [`Self::share_localhost`].
     localhost_ports: BTreeMap<HostPort, PublishedPortListener>,
 }
@@ -101,15 +104,17 @@ impl IngressProxy {
             address,
             mesh,
             ports: BTreeMap::new(),
+            foreign: BTreeSet::new(),
             localhost_ports: BTreeMap::new(),
         }
     }
 
     /// Opens, updates and closes published ports to match `wanted`. Returns the ports that could not be
     /// opened, so that the error can appear in the status of the tasks that publish them. The next call tries
-    /// to open those ports again.
+    /// to open those ports again. A listen address that this node lacks is no error, because another node may have it.
     pub(crate) fn publish(&mut self, wanted: &BTreeMap<BindAddress, Vec<Backend>>) -> PortErrors {
         self.ports.retain(|bind, _| wanted.contains_key(bind));
+        self.foreign.clear();
         let mut failed = PortErrors::new();
         for (&bind, backends) in wanted {
             let open = match self.ports.remove(&bind) {
@@ -121,9 +126,11 @@ impl IngressProxy {
             };
             match open {
                 Ok(open) => drop(self.ports.insert(bind, open)),
+                Err(error) if bind.ip.is_some() && error.kind() == io::ErrorKind::AddrNotAvailable => {
+                    self.foreign.insert(bind);
+                }
                 Err(error) => {
-                    let (port, reason) = (bind.port, describe_bind_error(&error));
-                    failed.insert(port, format!("host port {port} cannot be opened: {reason}"));
+                    failed.insert(bind.port, describe_bind_error(bind.port, &error));
                 }
             }
         }
@@ -133,6 +140,22 @@ impl IngressProxy {
             .map(|(bind, open)| (*bind, open.balancer.clone()));
         *lock(&self.mesh.published) = balancers.collect();
         failed
+    }
+
+    /// Returns an error for each port in host mode whose listen address this node lacks. No other node forwards to its tasks.
+    pub(crate) fn foreign_host_ports(&self, config: &ProxyConfig) -> PortErrors {
+        let error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+        let specs = config.tasks.iter().filter_map(|task| task.spec.as_ref());
+        specs
+            .flat_map(|spec| &spec.ports)
+            .filter(|port| port.mode() == PublishMode::Host)
+            .map(|port| BindAddress {
+                port: port.on_host(),
+                ip: port.listen_address(),
+            })
+            .filter(|bind| self.foreign.contains(bind))
+            .map(|bind| (bind.port, describe_bind_error(bind.port, &error)))
+            .collect()
     }
 
     /// Serves the sites on 127.0.0.1 too, while a single-machine cluster has a `.localhost` site. Clients resolve such a

@@ -302,6 +302,19 @@ fn route_is_reported_if_all_replicas_keep_reporting_a_problem() {
 }
 
 #[test]
+fn published_port_is_reported_while_it_cannot_be_opened() {
+    let mut cluster = Observation::healthy();
+    cluster.service("web", 1, publishes(8080)).task("web", 1, Running);
+    report_message(&mut cluster, 1, "host port 8080 cannot be opened");
+    cluster
+        .expect(&[])
+        .wait(2 * MINUTE_MS)
+        .expect(&[("ServiceRouteFailing", Warning)]);
+    report_message(&mut cluster, 1, "");
+    cluster.expect(&[]);
+}
+
+#[test]
 fn replicas_on_one_node_are_a_problem_only_if_another_worker_could_run_them() {
     let mut cluster = Observation::healthy();
     cluster

@@ -1,5 +1,7 @@
 use super::*;
+use crate::daemon::open_ports;
 use crate::forward_proxy::ForwardProxy;
+use crate::health::PortState;
 use crate::ipc::WorkerClient;
 use crate::routing_table::{RoutingTable, TaskRoutes};
 use crate::site::probe::host_launcher;
@@ -153,6 +155,37 @@ async fn published_port_that_is_in_use_is_reported_and_bind_is_retried() {
     drop(other);
     assert!(proxy.publish(&wanted).is_empty());
     assert_eq!(send_request(port, "x").await, "one:x");
+}
+
+/// Returns the configuration of a node on which task 1 publishes `port`.
+fn config_with_port(port: &PublishedPort) -> ProxyConfig {
+    ProxyConfig {
+        tasks: vec![ProxyTask {
+            task_id: task(1).to_wire(),
+            spec: Some(ServiceSpec {
+                ports: vec![port.clone()],
+                ..Default::default()
+            }),
+            ready: true,
+            ..Default::default()
+        }],
+        ..Default::default()
+    }
+}
+
+#[tokio::test]
+async fn listen_address_of_another_node_is_an_error_only_in_host_mode() {
+    for (mode, is_error) in [(PublishMode::Unspecified, false), (PublishMode::Host, true)] {
+        let port = PublishedPort {
+            host: 8_080,
+            mode: mode.into(),
+            address: Ipv4Addr::new(203, 0, 113, 77).to_bits(),
+            ..Default::default()
+        };
+        let (errors, states) = open_ports(&mut proxy(), &config_with_port(&port), &[]);
+        assert_eq!(errors.contains_key(&port.on_host()), is_error, "{mode:?}");
+        assert_eq!(states[&port.on_host()], PortState::Closed);
+    }
 }
 
 #[tokio::test]
