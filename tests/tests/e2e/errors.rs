@@ -131,8 +131,8 @@ fn assert_shows_reason(cluster: &TestCluster, service: &str, reason: &str) {
         .assert_contains(&task[..12]);
 }
 
-/// Checks that a task reports an error while another process on the node holds its port, and that the service
-/// responds once the port is free.
+/// Checks that a task reports an error while another process on the node holds its port, that a waiting command fails,
+/// and that the same task responds once the port is free.
 fn port_in_use(cluster: &TestCluster) {
     let address = format!("{}:8088", cluster.address("worker-1"));
     let taken = TcpListener::bind(&address).expect("a free port");
@@ -144,6 +144,13 @@ fn port_in_use(cluster: &TestCluster) {
             .then_some(())
             .ok_or(listing)
     });
+    let before = cluster.pids("port");
+    cluster
+        .run("service scale --wait-timeout 10s port=1")
+        .assert_error(4, "BH-E0100")
+        .assert_contains("node worker-1: host port 8088 cannot be opened");
     drop(taken);
+    cluster.ok("service scale port=1");
+    assert_eq!(cluster.pids("port"), before);
     eventually("the port responds", || cluster.get("worker-1", 8088, "/health"));
 }

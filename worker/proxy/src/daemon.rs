@@ -448,6 +448,9 @@ fn report(state: &ProxyState, query: &Query) -> Option<Report> {
             mesh.site_metrics.collect(&mut scrape, other_bytes);
             Some(Report::Metrics(scrape.encode()))
         }
+        Query::Sites(query) if state.is_publishing && !query.ports.is_empty() => Some(Report::Sites(
+            state.ports.confirm(query, &state.config, &state.port_errors),
+        )),
         Query::Sites(query) => {
             let mut report = mesh.site_metrics.report(query);
             if state.is_publishing && !query.service.is_empty() {

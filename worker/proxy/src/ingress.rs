@@ -25,7 +25,7 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::ingress::SITE_PORTS;
 use bulkhead_proto::port::{HostPort, listens_on};
-use bulkhead_proto::wire::{ProxyConfig, PublishMode, PublishedPort};
+use bulkhead_proto::wire::{ProxyConfig, PublishMode, PublishedPort, RouteReadiness, SiteQuery, SiteReport};
 use rustix::net::sockopt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -176,6 +176,23 @@ impl IngressProxy {
         }
     }
 
+    /// Reports which of the published ports in `query` are open. `errors` is the result of applying `config`.
+    pub(crate) fn confirm(&self, query: &SiteQuery, config: &ProxyConfig, errors: &PortErrors) -> SiteReport {
+        let mut report = SiteReport::default();
+        let Some(ports) = query.task_ids.first().and_then(|id| ports_of_task(config, id)) else {
+            return report;
+        };
+        report.set_readiness(RouteReadiness::Served);
+        for (bind, _) in port_mappings(ports).filter(|(bind, _)| query.ports.contains(&bind.port.number())) {
+            if errors.contains_key(&bind.port) {
+                report.set_readiness(RouteReadiness::PortClosed);
+            } else if self.ports.contains_key(&bind) {
+                report.open_ports.push(bind.port.number());
+            }
+        }
+        report
+    }
+
     /// Closes the TCP ports whose sockets no longer listen, so that the next call of [`Self::publish`] opens them again.
     /// Returns whether there were any.
     pub(crate) fn close_broken_ports(&mut self) -> bool {
@@ -287,6 +304,16 @@ pub(crate) fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Ve
         .into_iter()
         .map(|(port, (_, all))| (port, Backend::preferred(all)));
     ports.filter(|(_, backends)| !backends.is_empty()).collect()
+}
+
+/// Returns the ports that this node publishes for a task, or `None` if it does not know yet that the task is ready.
+fn ports_of_task<'a>(config: &'a ProxyConfig, id: &[u8]) -> Option<&'a [PublishedPort]> {
+    if let Some(local) = config.tasks.iter().find(|local| local.task_id == id) {
+        return local.ready.then_some(local.spec.as_ref()?.ports.as_slice());
+    }
+    let mut services = config.published.as_ref()?.services.iter();
+    let service = services.find(|service| service.tasks.iter().any(|task| task.task_id == id))?;
+    Some(service.ports.as_slice())
 }
 
 /// Returns each host bind address with its target port, skipping invalid port numbers.

@@ -75,7 +75,7 @@ impl NodeReporter {
                 )),
             },
             Query::DaemonLogs(_) => Ok(Report::DaemonLogs(self.daemon_logs().await)),
-            Query::Sites(query) if !query.ports.is_empty() => {
+            Query::Sites(query) if query.service.is_empty() && !query.ports.is_empty() => {
                 timeout(PROBE_TIMEOUT, self.probe_ports(&query))
                     .await
                     .map(Report::Sites)

@@ -132,7 +132,7 @@ struct ServiceWatcher {
     explained_at: Option<Instant>,
     /// The error for the nodes that the service's wait has ended without.
     incomplete: Option<ClientError>,
-    /// Set while the replicas have converged, and the routes have not.
+    /// Set while the replicas have converged, and the routes or published ports have not.
     routes: Option<RouteWait>,
     /// What the service waits for, according to the latest summary.
     delay: Option<String>,
@@ -536,12 +536,12 @@ impl ServiceWatcher {
         match current.verdict {
             ConvergenceState::Converged => {
                 let service = summary.service.as_ref().and_then(Service::of);
-                if service
+                let Some(spec) = service
                     .and_then(current_spec)
-                    .is_none_or(|spec| spec.ingress.is_empty() || spec.replicas == 0)
-                {
+                    .filter(|spec| routes::is_exposed(spec))
+                else {
                     return Ok(true);
-                }
+                };
                 let routes = self
                     .routes
                     .insert(routes.unwrap_or_else(|| RouteWait::starting_at(now)));
@@ -549,6 +549,7 @@ impl ServiceWatcher {
                 self.delay = Some(format!("{name}: {}", routes.line));
                 if is_over
                     && self.updating
+                    && !spec.ingress.is_empty()
                     && let Some(update) = service.and_then(|service| service.update.as_ref())
                     && update.state() == UpdateState::Completed
                     && !update.message.is_empty()

@@ -189,6 +189,49 @@ async fn listen_address_of_another_node_is_an_error_only_in_host_mode() {
 }
 
 #[tokio::test]
+async fn port_is_confirmed_only_while_it_is_open_for_the_task_of_the_query() {
+    for udp in [false, true] {
+        let listener = TcpListener::bind((ANY, 0)).await.expect("another process");
+        let socket = UdpSocket::bind((ANY, 0)).await.expect("another process");
+        let taken = if udp {
+            socket.local_addr()
+        } else {
+            listener.local_addr()
+        };
+        let port = PublishedPort {
+            host: taken.expect("address").port().into(),
+            udp,
+            ..Default::default()
+        };
+        let (mut proxy, mut config, number) = (proxy(), config_with_port(&port), port.on_host().number());
+        config.published.get_or_insert_default().services = vec![PublishedService {
+            ports: vec![port],
+            tasks: vec![TaskEndpoint {
+                task_id: task(2).to_wire(),
+                address: "127.0.0.1:1".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        }];
+        let mut confirm = |n: u8| {
+            let query = SiteQuery {
+                task_ids: vec![task(n).to_wire()],
+                ports: vec![number],
+                ..Default::default()
+            };
+            let (errors, _) = open_ports(&mut proxy, &config, &[]);
+            let report = proxy.confirm(&query, &config, &errors);
+            (report.readiness(), report.open_ports)
+        };
+        assert_eq!(confirm(1), (RouteReadiness::PortClosed, vec![]));
+        drop((listener, socket));
+        assert_eq!(confirm(1), (RouteReadiness::Served, vec![number]));
+        assert_eq!(confirm(2), (RouteReadiness::Served, vec![number]));
+        assert_eq!(confirm(3), (RouteReadiness::Unspecified, vec![]));
+    }
+}
+
+#[tokio::test]
 async fn unpublishing_a_port_closes_its_listener_but_keeps_existing_connections() {
     let ((one, reached), port) = (replica("one").await, free_port().await);
     let mut proxy = proxy();

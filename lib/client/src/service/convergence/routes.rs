@@ -1,11 +1,12 @@
-//! The last step of the wait for a service with routes: the workers must confirm that they serve them.
+//! The last step of the wait for a service with routes or published ports: the workers must confirm that they serve them.
 
 use std::time::Duration;
 
 use bulkhead_proto::Code;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits::ROUTE_TIMEOUT;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{CheckRoutesRequest, CheckRoutesResponse};
+use bulkhead_proto::wire::{CheckRoutesRequest, CheckRoutesResponse, ServiceSpec};
 use tokio::time::Instant;
 
 use crate::Frontend;
@@ -18,7 +19,12 @@ const MAX_INTERVAL: Duration = Duration::from_secs(3);
 /// Time after which the reason for the wait is shown.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
-/// The wait for the routes of a service whose replicas have converged.
+/// Returns whether the service has routes or published ports for the workers to confirm.
+pub(super) fn is_exposed(spec: &ServiceSpec) -> bool {
+    spec.replicas > 0 && !(spec.ingress.is_empty() && spec.ports.is_empty())
+}
+
+/// The wait for the routes and published ports of a service whose replicas have converged.
 pub(super) struct RouteWait {
     since: Instant,
     pub(super) next_check: Instant,
@@ -35,7 +41,7 @@ impl RouteWait {
         }
     }
 
-    /// Checks the routes of the service `name` if that is due, and returns whether the wait is over.
+    /// Checks the routes and ports of the service `name` if that is due, and returns whether the wait is over.
     ///
     /// # Errors
     /// Fails if no node of a replica serves them after [`ROUTE_TIMEOUT`].
@@ -52,14 +58,22 @@ impl RouteWait {
         let request = CheckRoutesRequest {
             service: name.to_owned(),
         };
-        let check = connection.query(&subject, request, Control::check_routes).await?;
+        let check = connection.query(&subject, request, Control::check_routes).await;
+        // A manager of release 0.1 does not know the request.
+        if check.is_err() {
+            let status = Box::pin(connection.status()).await?;
+            if !GatedFeature::IngressRoutes.is_enabled(status.feature_version) {
+                return Ok(true);
+            }
+        }
+        let check = check?;
         self.next_check = Instant::now() + (waited / 4).clamp(MIN_INTERVAL, MAX_INTERVAL);
         let problem = printable(&check.problem);
-        self.line = format!("waiting for its routes: {problem}");
+        self.line = format!("waiting for its routes or ports: {problem}");
         let is_over = is_over(&subject, &check, waited)?;
         if is_over && !check.problem.is_empty() {
             frontend.warn(&format!(
-                "{subject}: not every worker serves its routes: {problem}"
+                "{subject}: not every worker serves its routes or ports: {problem}"
             ));
         } else if !is_over && waited >= REPORT_DELAY {
             frontend.progress(name, &self.line);

@@ -1,13 +1,20 @@
-//! The checks of routes that need evidence from the workers.
+//! The checks of routes and published ports that need evidence from the workers.
 
-use std::collections::BTreeSet;
+mod ports;
 
-use bulkhead_proto::wire::{Change, CheckRoutesResponse, NodeStatus, RouteReadiness, Service, SiteQuery};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bulkhead_proto::wire::{
+    Change, CheckRoutesResponse, NodeStatus, RouteReadiness, Service, SiteQuery, SiteReport,
+};
 use bulkhead_proto::{Code, NodeId};
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
 use futures::StreamExt as _;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use self::ports::PortSurvey;
 use crate::api::control::ControlService;
 use crate::api::control::object::find;
 use crate::auth::authz::Principal;
@@ -21,6 +28,15 @@ use crate::workers::sites::table;
 
 /// Maximum number of tasks of one service on which a new port is tried.
 const MAX_PROBED_TASKS: usize = 4;
+/// Time for which one check repeats its query to the nodes that have not applied a change. They are usually only milliseconds
+/// behind, which is far less than a client's interval.
+const REPEAT_PERIOD: Duration = Duration::from_millis(100);
+/// Minimum time between two queries to a node.
+const REPEAT_INTERVAL: Duration = Duration::from_millis(5);
+const NO_REPLICA: &str = "no replica runs on a node that responds";
+
+/// Each node's report, or the reason why it is missing.
+type Reports = BTreeMap<NodeId, Result<SiteReport, String>>;
 
 impl ControlService {
     /// Fails if `changes` would send the requests of a site to a port on which the running tasks do not listen. `state` must be
@@ -59,7 +75,7 @@ impl ControlService {
         Ok(())
     }
 
-    /// Asks the workers whether they serve the routes of the service that `selector` names.
+    /// Asks the workers whether they serve the routes and the published ports of the service that `selector` names.
     pub(crate) async fn confirm_routes(
         &self,
         caller: &Principal,
@@ -70,28 +86,64 @@ impl ControlService {
         response.index = view.index();
         let state = view.clone();
         let planned = scan.run(move || {
-            Ok(plan_survey(
-                state.unrestricted(),
-                find::<Service>(&state, &selector)?,
-            ))
+            let (service, all) = (find::<Service>(&state, &selector)?, state.unrestricted());
+            Ok((plan_survey(all, service), PortSurvey::plan(all, service)))
         });
         match planned.await? {
-            Err(problem) => response.problem = problem,
-            Ok(RouteSurvey {
-                queries,
-                replica_nodes,
-            }) => {
-                let mut reports = site_reports::ask(&self.context, queries);
-                while let Some((node, report)) = reports.next().await {
+            (Err(problem), _) | (_, Err(problem)) => response.problem = problem,
+            (Ok(routes), Ok(ports)) => {
+                let (of_routes, of_ports) = futures::future::join(
+                    self.collect_readiness(&routes.queries),
+                    self.collect_readiness(&ports.queries),
+                )
+                .await;
+                let name = |node: &NodeId| node_name(&view, node.as_bytes());
+                response.is_served = routes.queries.is_empty();
+                for (node, report) in of_routes {
                     let readiness = report.map(|report| report.readiness());
                     response.is_served |=
-                        readiness == Ok(RouteReadiness::Served) && replica_nodes.contains(&node);
-                    record_problem(&mut response, &node_name(&view, node.as_bytes()), readiness);
+                        readiness == Ok(RouteReadiness::Served) && routes.replica_nodes.contains(&node);
+                    record_problem(&mut response, &name(&node), readiness);
+                }
+                if response.is_served {
+                    ports.evaluate(&of_ports, name, &mut response);
                 }
             }
         }
         Ok(response)
     }
+
+    /// Sends the queries, and repeats those with a pending result for [`REPEAT_PERIOD`].
+    async fn collect_readiness(&self, queries: &[(NodeId, SiteQuery)]) -> Reports {
+        let (started_at, mut reports, mut pending) = (Instant::now(), Reports::new(), queries.to_vec());
+        loop {
+            let latest: Reports = site_reports::ask(&self.context, pending.clone()).collect().await;
+            reports.extend(latest);
+            pending.retain(|(node, _)| reports.get(node).is_none_or(is_pending));
+            if pending.is_empty() || started_at.elapsed() >= REPEAT_PERIOD {
+                return reports;
+            }
+            sleep(REPEAT_INTERVAL.max(started_at.elapsed() / 2)).await;
+        }
+    }
+}
+
+/// Returns whether the node has yet to apply a change, or to respond.
+fn is_pending(report: &Result<SiteReport, String>) -> bool {
+    !matches!(
+        report.as_ref().map(SiteReport::readiness),
+        Ok(RouteReadiness::Served | RouteReadiness::PortClosed)
+    )
+}
+
+/// Returns the workers that can be expected to respond.
+fn ready_workers(state: &State) -> impl Iterator<Item = NodeId> {
+    state
+        .nodes()
+        .filter(|node| {
+            node.role().runs_tasks() && node.status() == NodeStatus::Ready && node.quarantined_at == 0
+        })
+        .filter_map(|node| NodeId::try_from(&node.id[..]).ok())
 }
 
 fn plan_probes(state: &State, targets: &NewTargets<'_>) -> Vec<(NodeId, SiteQuery)> {
@@ -107,6 +159,7 @@ fn plan_probes(state: &State, targets: &NewTargets<'_>) -> Vec<(NodeId, SiteQuer
 }
 
 /// The queries for the routes of one service.
+#[derive(Default)]
 struct RouteSurvey {
     queries: Vec<(NodeId, SiteQuery)>,
     replica_nodes: BTreeSet<NodeId>,
@@ -115,13 +168,16 @@ struct RouteSurvey {
 /// Selects the nodes to ask, those with a replica first. Fails with the reason if no node can serve the routes.
 fn plan_survey(state: &State, service: &Service) -> Result<RouteSurvey, String> {
     let spec = current_spec(service).ok_or("it has no spec")?;
+    if spec.ingress.is_empty() {
+        return Ok(RouteSurvey::default());
+    }
     if let Some(closed) = target_ports::find_closed(state, service) {
         return Err(closed.description);
     }
     let tasks = target_ports::current_tasks(state, service).into_iter();
     let replica_nodes = BTreeSet::from_iter(tasks.filter_map(|task| reporting_node(state, task)));
     if replica_nodes.is_empty() {
-        return Err("no replica runs on a node that responds".to_owned());
+        return Err(NO_REPLICA.to_owned());
     }
     let sites = table(state).unwrap_or_default();
     let mut missing = BTreeSet::from_iter(spec.ingress.iter().map(|route| route.location()));
@@ -138,13 +194,7 @@ fn plan_survey(state: &State, service: &Service) -> Result<RouteSurvey, String> 
         routes_digest: sites.digest_of(&spec.name),
         ..Default::default()
     };
-    let others = state
-        .nodes()
-        .filter(|node| {
-            node.role().runs_tasks() && node.status() == NodeStatus::Ready && node.quarantined_at == 0
-        })
-        .filter_map(|node| NodeId::try_from(&node.id[..]).ok())
-        .filter(|node| !replica_nodes.contains(node));
+    let others = ready_workers(state).filter(|node| !replica_nodes.contains(node));
     let nodes = replica_nodes
         .iter()
         .copied()
