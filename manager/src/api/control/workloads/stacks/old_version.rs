@@ -9,7 +9,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::WrittenService;
-use super::revisions::{is_finished_job, is_pruned};
+use super::revisions::{held_claims, is_pruned};
 use crate::api::control::check;
 use crate::api::control::object::current_spec;
 use crate::controllers::scheduler::find_blocked_by_pruned;
@@ -147,11 +147,7 @@ pub(super) fn check_pruned(state: &State, written: &[WrittenService<'_>]) -> Res
         let Some(spec) = current_spec(service) else {
             continue;
         };
-        let claims = if spec.replicas == 0 || is_finished_job(state, service) {
-            port_claims(spec)
-        } else {
-            claims(spec)
-        };
+        let claims = held_claims(state, service, spec);
         holders.extend(claims.into_iter().map(|claim| (claim, spec.name.as_str())));
     }
     for (old, new) in written.iter().filter(|(_, new)| !is_pruned(new)) {

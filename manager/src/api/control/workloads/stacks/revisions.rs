@@ -23,7 +23,7 @@ use crate::controllers::orchestrator::deployment::{end_monitoring, with_deferred
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
 use crate::health::replica::Replica;
 use crate::images::{ImageRegistry, parse_digest};
-use crate::queries::{feature_version, replica_tasks};
+use crate::queries::{claims, feature_version, port_claims, replica_tasks};
 
 /// Maximum number of pruned services that a revision names. Each service of the deployment stores the list.
 const MAX_PRUNED_NAMES: usize = 3;
@@ -50,12 +50,21 @@ fn is_awaited<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, name: &str) 
 }
 
 /// Returns whether every replica of a service has completed, and nothing suggests that it is a server.
-pub(super) fn is_finished_job(state: &State, service: &Service) -> bool {
+fn is_finished_job(state: &State, service: &Service) -> bool {
     let states = final_states(state, service);
     let is_complete = !states.is_empty() && states.iter().all(|state| *state == TaskState::Complete);
     is_complete
         && current_spec(service)
             .is_some_and(|spec| !can_overlap_when_moved(spec) && states.len() == spec.replicas as usize)
+}
+
+/// Describes what a service holds if it has `spec`. Without tasks, it holds only its ports.
+pub(super) fn held_claims(state: &State, service: &Service, spec: &ServiceSpec) -> BTreeSet<String> {
+    if (spec.replicas == 0 && !spec.global) || is_finished_job(state, service) {
+        port_claims(spec)
+    } else {
+        claims(spec)
+    }
 }
 
 /// Returns whether a service has replicas that should run, and that only an update would start.
@@ -356,8 +365,9 @@ pub(super) fn rollback_request(
             "deploy the stack file of that revision with `bulkhead stack deploy`",
         ));
     }
+    let (members, newer): (Vec<&Service>, Vec<&Service>) = services().partition(belongs_to_target);
     let mut specs = Vec::new();
-    for service in services().filter(belongs_to_target) {
+    for service in members {
         let Some(current) = current_spec(service) else {
             continue;
         };
@@ -375,6 +385,8 @@ pub(super) fn rollback_request(
         {
             Some(StackRevision { spec: Some(spec), .. }) => {
                 crate::volumes::check_rollback(state, current, spec)?;
+                let regained = &held_claims(state, service, spec) - &held_claims(state, service, current);
+                check_not_taken_over(state, &spec.name, &regained, &newer)?;
                 specs.push(spec.clone());
             }
             None if service.revisions.is_empty() => {}
@@ -390,6 +402,30 @@ pub(super) fn rollback_request(
         services: specs,
         ..request.clone()
     })
+}
+
+/// Fails if one of the `newer` services, which a rollback leaves running, holds a claim that the service `name` would regain.
+fn check_not_taken_over(
+    state: &State,
+    name: &str,
+    regained: &BTreeSet<String>,
+    newer: &[&Service],
+) -> Result<(), Status> {
+    for service in newer {
+        let Some(spec) = current_spec(service).filter(|spec| spec.backup.is_none()) else {
+            continue;
+        };
+        let (holder, taken) = (&spec.name, held_claims(state, service, spec));
+        if let Some(claim) = regained.intersection(&taken).next() {
+            return Err(Code::InUse.to_status(
+                format!("service {name} needs {claim} again, which the newer service {holder} has taken over"),
+                format!(
+                    "remove it first with `bulkhead service rm {holder}`; if both can run together, deploy the stack file of that revision"
+                ),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if the `changes` that restore the revision `number` return to an image or to uploaded files that no manager has. A

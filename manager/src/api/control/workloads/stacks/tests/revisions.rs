@@ -415,6 +415,40 @@ fn rollback_changes_neither_the_retention_nor_the_repository_of_backups() {
 }
 
 #[test]
+fn rollback_does_not_add_a_writer_to_a_volume_that_a_newer_service_has_taken_over() {
+    let writer = |name, replicas| ServiceSpec {
+        replicas,
+        volumes: vec![VolumeMount {
+            source: "shop_data".into(),
+            path: "/data".into(),
+            ..Default::default()
+        }],
+        ..spec(name, &[])
+    };
+    for (old, new_replicas, is_rejected) in [
+        (spec("old", &[]), 1, true),
+        (writer("old", 0), 1, true),
+        (spec("old", &[]), 0, false),
+        (writer("old", 1), 1, false),
+    ] {
+        let mut state = state([image(1, "web:1")]);
+        commit(&mut state, &request(5, vec![writer("old", 1)]));
+        observe(&mut state, 21, "shop_old", TaskState::Running);
+        assert_eq!(results(&state, "shop_old"), [RevisionState::Succeeded]);
+        commit(&mut state, &request(6, vec![old, writer("new", new_replicas)]));
+        let rollback = DeployStackRequest {
+            rollback_to: 1,
+            ..request(8, Vec::new())
+        };
+        let denial = deploy(&state, &rollback).err();
+        assert_eq!(denial.is_some(), is_rejected, "{denial:?}");
+        if let Some(status) = denial {
+            assert_error(&status, Code::InUse, "volume shop_data", "service rm shop_new");
+        }
+    }
+}
+
+#[test]
 fn job_that_is_gone_does_not_block_a_rollback() {
     let mut state = with_cache(|_| {});
     let plan = services::remove(service(&state, "shop_migrate"));
