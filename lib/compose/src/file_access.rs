@@ -84,8 +84,8 @@ pub enum LocalFileError {
     Private(PathBuf),
     #[error("{} holds your Bulkhead credentials", .0.display())]
     Credentials(PathBuf),
-    #[error("{} belongs to another user (uid {owner})", .path.display())]
-    ForeignOwner { path: PathBuf, owner: u32 },
+    #[error("the file belongs to another user (uid {owner})")]
+    ForeignOwner { owner: u32 },
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -177,8 +177,7 @@ impl LocalFileAccess {
         let file = self.open_resolved(resolved)?;
         for owner in [path.symlink_metadata()?.uid(), file.metadata()?.uid()] {
             if !may_have_any_owner && !self.trusted_owners.contains(&owner) {
-                let path = std::path::absolute(path)?;
-                return Err(LocalFileError::ForeignOwner { path, owner });
+                return Err(LocalFileError::ForeignOwner { owner });
             }
         }
         Ok(input::read_file(file, input::MAX_TEXT_BYTES)?)
@@ -321,11 +320,28 @@ impl LocalFileError {
     /// Reports this file access error at `location` in the stack file. `written` is the path as the stack
     /// file spells it.
     pub(crate) fn report(&self, written: &str, location: &SourceLocation, findings: &mut StackFileFindings) {
-        let kind = match self.is_denial() {
+        findings.add(
+            self.finding_kind(),
+            location,
+            format!("{written}: {self}"),
+            self.hint(),
+        );
+    }
+
+    /// Reports this error for a file that no key refers to, such as the stack file itself.
+    pub(crate) fn report_file(&self, file: &SourceLocation, findings: &mut StackFileFindings) {
+        let help = match self.is_denial() {
+            true => self.hint(),
+            false => "check that the path names a text file that you can read",
+        };
+        findings.add(self.finding_kind(), file, self.to_string(), help);
+    }
+
+    fn finding_kind(&self) -> StackFileFindingKind {
+        match self.is_denial() {
             true => StackFileFindingKind::LocalPath,
             false => StackFileFindingKind::Unreadable,
-        };
-        findings.add(kind, location, format!("{written}: {self}"), self.hint());
+        }
     }
 }
 

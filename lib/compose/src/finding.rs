@@ -166,12 +166,11 @@ impl StackFileFinding {
             "" => String::new(),
             key => format!(" {}:", printable(key)),
         };
-        let first = format!(
-            "{}:{}:{key} {}",
-            printable(file),
-            self.line,
-            printable(&self.what)
-        );
+        let line = match self.line {
+            0 => String::new(),
+            line => format!("{line}:"),
+        };
+        let first = format!("{}:{line}{key} {}", printable(file), printable(&self.what));
         match self.help.as_str() {
             "" => first,
             help => format!("{first}\n    {}", printable(help)),

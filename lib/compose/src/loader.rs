@@ -101,11 +101,7 @@ pub fn load(options: &LoadOptions) -> (ComposeApplication, InterpolationVariable
         };
         match text {
             Ok(text) => texts.push((name, text)),
-            Err(error) => error.report(
-                &path.display().to_string(),
-                &SourceLocation::of_file(name),
-                &mut findings,
-            ),
+            Err(error) => error.report_file(&SourceLocation::of_file(name), &mut findings),
         }
     }
     let name = discovery::stack_name(

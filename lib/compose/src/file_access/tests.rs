@@ -195,6 +195,34 @@ fn file_of_another_user_does_not_define_the_stack_unless_the_user_allows_it() {
 }
 
 #[test]
+fn missing_stack_file_is_named_once_and_without_a_line() {
+    let home = TestHomeDirectory::new();
+    let (application, _) = load(&LoadOptions {
+        files: vec![home.path("app/missing.yaml")],
+        ..home.options("app")
+    });
+    let text = application.errors[0].render("missing.yaml");
+    assert!(text.starts_with("missing.yaml: No such file"), "{text}");
+    assert!(!text.contains("relative to the stack file"), "{text}");
+}
+
+#[test]
+fn file_of_another_user_is_named_once_and_without_a_line() {
+    if !has_root() {
+        return;
+    }
+    for name in ["compose.yaml", ".env"] {
+        let home = TestHomeDirectory::new();
+        home.write("app/compose.yaml", PRIVATE);
+        home.write("app/.env", "TAG=2");
+        home.give_to_other_user(&format!("app/{name}"));
+        let text = load(&home.options("app")).0.denied[0].render("compose.yaml");
+        let expected = format!("{name}: the file belongs to another user (uid {OTHER_USER})\n");
+        assert!(text.starts_with(&expected), "{text}");
+    }
+}
+
+#[test]
 fn owner_of_a_named_stack_file_and_the_user_of_sudo_are_trusted() {
     if !has_root() {
         return;

@@ -182,7 +182,7 @@ pub(super) fn with_env_files(
         let location = SourceLocation::of_file(relative(path, directory));
         match read(path) {
             Ok(text) => drop(variables::read_file(&text, known, &mut all, &location, findings)),
-            Err(error) => error.report(&location.source.name, &location, findings),
+            Err(error) => error.report_file(&location, findings),
         }
     }
     all
