@@ -82,6 +82,18 @@ impl<'a> RootSchedule<'a> {
         !self.is_exposed && self.obstacle.is_none() && (self.due_at..self.expires_at).contains(&now_ms)
     }
 
+    /// Returns whether the rotation is left to the leader. An absent manager can still return until the rotation is due.
+    pub(crate) fn is_automatic(&self, now_ms: i64) -> bool {
+        match self.obstacle {
+            None | Some(RotationObstacle::LaggingManager(_)) => self.awaited_manager(now_ms).is_none(),
+            Some(
+                RotationObstacle::Intermediate
+                | RotationObstacle::ExternalSigner
+                | RotationObstacle::Supplied,
+            ) => false,
+        }
+    }
+
     /// Returns the name of the manager for which a rotation that is due waits.
     pub(crate) fn awaited_manager(&self, now_ms: i64) -> Option<&'a str> {
         match self.obstacle {

@@ -44,6 +44,23 @@ fn exposed_root_that_waits_for_an_absent_manager_is_critical_and_shown_as_due() 
 }
 
 #[test]
+fn absent_manager_leaves_the_next_rotation_automatic_until_it_is_due() {
+    let mut observed = exposed();
+    observed.edit_cluster(|cluster| cluster.root_exposed = false);
+    observed.add(Node {
+        id: id("m4"),
+        name: "m4".to_owned(),
+        role: Role::Manager.into(),
+        issuer: vec![7; 32],
+        ..Default::default()
+    });
+    let early = rotation::status(&observed.state, Vec::new(), START_MS);
+    assert!(early.is_automatic && early.paused.is_empty());
+    let due = rotation::status(&observed.state, Vec::new(), early.due_at);
+    assert!(!due.is_automatic && due.paused.contains("m4"));
+}
+
+#[test]
 fn exposed_root_is_critical_if_its_rotation_does_not_start_or_does_not_finish() {
     let mut observed = exposed();
     assert_eq!(blockage(&observed), None);
