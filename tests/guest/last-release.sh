@@ -3,7 +3,7 @@
 # Each request is a synced write of Redis to a volume with a size. Another service keeps a file in a volume without one.
 
 # install_deb FILE GUEST
-install_deb() { on "$2" 'cat >/tmp/package.deb && dpkg --install /tmp/package.deb' <"$1"; }
+install_deb() { on "$2" 'cat >/tmp/package.deb && dpkg --force-confold --install /tmp/package.deb' <"$1"; }
 
 # Succeeds if no daemon of a guest still runs a replaced binary: runs_installed_binaries GUEST
 runs_installed_binaries() {
@@ -11,14 +11,16 @@ runs_installed_binaries() {
 for daemon in manager launcher worker proxy; do
     # The launcher that holds the cgroup of the tasks runs for as long as they do.
     pids=$(pgrep -af "^([^ ]*/)?bulkhead-$daemon( |\$)" | awk '!/--hold-cgroup/ { print $1 }')
-    for pid in $pids; do cmp "/proc/$pid/exe" "/usr/bin/bulkhead-$daemon"; done
+    [ -n "$pids" ]
+    for pid in $pids; do [ "/proc/$pid/exe" -ef "/usr/bin/bulkhead-$daemon" ]; done
 done
 END
 }
 
-upgrade_guest() {
-    install_deb "$deb" "$1"
-    wait_for "the daemons of $1 are replaced" runs_installed_binaries "$1"
+# replace_package FILE GUEST
+replace_package() {
+    install_deb "$1" "$2"
+    wait_for "the daemons of $2 are replaced" runs_installed_binaries "$2"
 }
 
 raise_feature_version() {
@@ -47,8 +49,8 @@ expect_backup_timer_blocks_upgrade() {
     on -n server1 systemctl disable --now bulkhead-backup.timer
 }
 
-phase_last_release() {
-    local join_command guest checksum count
+deploy_on_last_release() {
+    local join_command guest
     for_each_guest install_deb "${OLD_PACKAGE:?set it to the package of the last release}"
     join_command=$(follow "Create the cluster" server1)
     for guest in server2 server3; do run_as_admin "$guest" "$join_command"; done
@@ -58,13 +60,26 @@ phase_last_release() {
     on -n server1 "bulkhead service create --name archive --constraint node.hostname==server2 --volume archive:/data --init \
         busybox:1 /bin/busybox sleep 7d &&
         bulkhead exec archive -- /bin/busybox dd if=/dev/urandom of=/data/file bs=64k count=16 conv=fsync"
+}
+
+phase_last_release() {
+    local guest checksum count
+    deploy_on_last_release
     checksum=$(archive_checksum)
+    on server2 'cat >>/etc/bulkhead/bulkhead.conf' <<<'BULKHEAD_WORKER_OPTIONS="--metrics-address 127.0.0.1:9742"'
 
     [[ $(dpkg-deb --field "$OLD_PACKAGE" Version) != 0.1.* ]] || without_lost_writes expect_backup_timer_blocks_upgrade
-    for guest in server3 server2 server1; do without_lost_writes upgrade_guest "$guest"; done
+    without_lost_writes replace_package "$deb" server2
+    without_lost_writes replace_package "$OLD_PACKAGE" server2
+    for guest in server3 server2 server1; do without_lost_writes replace_package "$deb" "$guest"; done
+    on -n server2 curl -fsS -o /dev/null http://127.0.0.1:9742/metrics || fail "the upgrade has lost the options in bulkhead.conf"
     without_lost_writes raise_feature_version
 
-    # Until now, the volumes have stayed as the old release mounted them.
+    # Until the restart, the volumes stay as the old release mounted them.
+    start_backups
+    without_lost_writes on -n server1 bulkhead backup create --volume db-data
+    on -n server1 bulkhead backup verify --volume db-data
+    stop_backups
     count=$(visit server1)
     on -n server1 bulkhead service restart db
     expect_visits_above "$count"
