@@ -15,6 +15,7 @@ use bulkhead_proto::{ClusterId, NodeId};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
@@ -49,6 +50,8 @@ pub enum ExpectedServerIdentity {
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Total timeout for DNS, TCP and the handshake, allowing for several addresses per name.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Age at which an attempt to connect cannot have been polled until its timeout.
+const ABANDONED_DIAL_AGE: Duration = DIAL_TIMEOUT.saturating_add(Duration::from_secs(1));
 
 /// Returns a channel to the manager at `host:port`, authenticated as this node. It connects on the first RPC
 /// and reconnects as needed, each time with the current credentials.
@@ -144,14 +147,26 @@ fn lazy_channel(
     endpoint: &Endpoint,
     address: &str,
     cluster: ClusterId,
-    config: impl Fn() -> Arc<ClientConfig> + Send + 'static,
+    config: impl Fn() -> Arc<ClientConfig> + Clone + Send + 'static,
 ) -> Channel {
     let address: Arc<str> = address.into();
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
-        let (address, config) = (address.clone(), config());
+        let (address, config) = (address.clone(), config.clone());
+        // tonic stops polling this future when its request is canceled, and resumes it for the next request, however much
+        // later. A failure from that time says nothing about the manager now.
         async move {
-            let stream = open(&address, config, cluster).await?;
-            Ok::<_, DialError>(TokioIo::new(stream))
+            loop {
+                let (started_at, current) = (Instant::now(), config());
+                let error: tower::BoxError =
+                    match timeout(DIAL_TIMEOUT, open(&address, current, cluster)).await {
+                        Ok(Ok(stream)) => return Ok(TokioIo::new(stream)),
+                        Ok(Err(error)) => error.into(),
+                        Err(elapsed) => io::Error::new(io::ErrorKind::TimedOut, elapsed).into(),
+                    };
+                if started_at.elapsed() < ABANDONED_DIAL_AGE {
+                    return Err(error);
+                }
+            }
         }
     }))
 }
@@ -167,7 +182,6 @@ fn endpoint(address: &str) -> Result<Endpoint, DialError> {
     let endpoint =
         Endpoint::from_shared(uri).map_err(|_| DialError::Address(address.chars().take(64).collect()))?;
     Ok(without_real_time(endpoint)
-        .connect_timeout(DIAL_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_INTERVAL)
         .keep_alive_while_idle(true))
@@ -290,7 +304,7 @@ pub(crate) async fn get_root_unverified(address: &str, stream: Stream) -> Result
         address: address.to_owned(),
         source: Box::new(source),
     };
-    match tokio::time::timeout(HANDSHAKE_TIMEOUT, client.get_root(request)).await {
+    match timeout(HANDSHAKE_TIMEOUT, client.get_root(request)).await {
         Ok(response) => Ok(response.map_err(protocol_error)?.into_inner()),
         Err(_) => Err(protocol_error(tonic::Status::deadline_exceeded(
             "the request timed out",
