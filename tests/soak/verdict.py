@@ -2,7 +2,7 @@
 
 import sys
 from collections import defaultdict
-from statistics import median
+from statistics import median, quantiles
 
 # Caches and histories fill during the first third of such a run.
 MIN_SECONDS = 90 * 60
@@ -38,6 +38,10 @@ def judge(resource, periods):
     ...     return [[value(15 * period + minute) for minute in range(15)] for period in range(PERIODS)]
     >>> judge("descriptors", series(lambda minute: 40 + minute // 5))
     'GROWS'
+    >>> judge("descriptors", series(lambda minute: 60 + minute % 40))
+    'level'
+    >>> judge("descriptors", series(lambda minute: 60 + minute % 40 + minute // 2))
+    'GROWS'
     >>> judge("memory_kib", series(lambda minute: 10_000 + 50 * minute))
     'GROWS'
     >>> judge("memory_kib", series(lambda minute: 90_000 if minute % 7 == 0 else 1_000 * min(minute, 30)))
@@ -54,6 +58,10 @@ def judge(resource, periods):
     if min(map(len, periods[2:])) < MIN_SAMPLES_PER_PERIOD:
         return "TOO FEW SAMPLES"
     compare, fraction, amount = RULES[resource]
+    if resource == "descriptors":
+        # The proxy refills each task's pool of sockets in batches, so its median moves by chance.
+        lower, _, upper = quantiles(periods[2] + periods[3])
+        amount = max(amount, (upper - lower) / 2)
     before, after = compare(periods)
     return "GROWS" if after > before * (1 + fraction) + amount else "level"
 
