@@ -111,7 +111,8 @@ pub enum GatedFeature {
     SingleFamilyPorts,
     /// The fields `PublishedPort.assigned` and `host_range`.
     AssignedPorts,
-    /// The fields `ServiceSpec.ingress`, `StackLimits.hosts`, `TaskStatus.open_ports` and `Node.site_ports_closed_since`.
+    /// The fields `ServiceSpec.ingress`, `StackLimits.hosts`, `TaskStatus.open_ports`, `Node.closed_ports` and
+    /// `Node.ports_closed_since`.
     IngressRoutes,
     /// The field `NetworkMember.create`.
     NamedNetworks,

@@ -56,6 +56,8 @@ pub const ROOTLESS_HTTP_PORT: u16 = 8880;
 pub const ROOTLESS_HTTPS_PORT: u16 = 8443;
 /// Maximum number of other nodes that a worker reports as unreachable.
 pub const MAX_UNREACHABLE_PEERS: usize = 8;
+/// Maximum number of host ports that a worker reports as closed.
+pub const MAX_CLOSED_PORTS: usize = 8;
 /// Maximum number of volumes that a worker lists when it opens a session.
 pub const MAX_HELD_VOLUMES: usize = 4_096;
 /// Maximum number of volumes that a worker is told to grow at a time.

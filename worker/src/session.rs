@@ -204,8 +204,8 @@ pub struct ManagerSession {
     pub unreachable_addresses: watch::Receiver<Vec<String>>,
     /// Whether the proxy cannot listen on `--health-address`, for the heartbeats.
     pub is_health_port_closed: watch::Receiver<bool>,
-    /// Whether the proxy cannot serve the sites on port 80 or 443.
-    pub is_site_port_closed: watch::Receiver<bool>,
+    /// The host ports that the proxy cannot open, as in a heartbeat.
+    pub closed_ports: watch::Receiver<Vec<u32>>,
     /// Sends queries for this node's usage, metrics and daemon logs.
     pub queries: mpsc::Sender<PendingQuery>,
     /// The agent's state, for the first message of a session.
@@ -481,7 +481,7 @@ impl ManagerSession {
                         disk_generation: *self.disk_generation.borrow(),
                         is_disk_low: self.agent_summary.borrow().is_disk_low,
                         is_health_port_closed: *self.is_health_port_closed.borrow(),
-                        is_site_port_closed: *self.is_site_port_closed.borrow(),
+                        closed_ports: self.closed_ports.borrow().clone(),
                         unreachable_addresses: self.unreachable_addresses.borrow().clone(),
                         trust_root_digest: root.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
                     };

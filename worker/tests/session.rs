@@ -110,7 +110,7 @@ impl WorkerUnderTest {
             stats_requests: mpsc::channel(1).0,
             unreachable_addresses: watch::channel(Vec::new()).1,
             is_health_port_closed: watch::channel(false).1,
-            is_site_port_closed: watch::channel(false).1,
+            closed_ports: watch::channel(Vec::new()).1,
             queries: mpsc::channel(1).0,
             agent_summary: known_seen,
             inputs: to_agent,

@@ -244,8 +244,8 @@ impl ConnectedWorker {
     }
 
     /// Plans the update of the worker's node object, if its TUF root has become outdated or current, its disk has become
-    /// nearly full or has room again, other stacks exceed their share of it, or it cannot reach other nodes or serve its
-    /// health check or the sites. The update of its lost or growing volumes comes first.
+    /// nearly full or has room again, other stacks exceed their share of it, or it cannot reach other nodes or open a
+    /// port. The update of its lost or growing volumes comes first.
     pub(super) fn plan_heartbeat(
         &self,
         heartbeat: &Heartbeat,
@@ -276,13 +276,9 @@ impl ConnectedWorker {
                 ..record.clone()
             })
         };
-        let with_site_ports = || {
-            let is_stored = GatedFeature::IngressRoutes.is_enabled(state.cluster()?.feature_version);
-            let is_closed = heartbeat.is_site_port_closed;
-            (is_stored && is_closed != (record.site_ports_closed_since != 0)).then(|| Node {
-                site_ports_closed_since: if is_closed { now_ms } else { 0 },
-                ..record.clone()
-            })
+        let with_ports = || {
+            let version = state.cluster()?.feature_version;
+            paths::with_closed_ports(record, &heartbeat.closed_ports, version, now_ms)
         };
         let with_stacks = || {
             let is_stored = GatedFeature::StackShareReports.is_enabled(state.cluster()?.feature_version);
@@ -303,7 +299,7 @@ impl ConnectedWorker {
             .or_else(|| support.added_to(&state, record))
             .or_else(with_disk)
             .or_else(with_health_port)
-            .or_else(with_site_ports)
+            .or_else(with_ports)
             .or_else(with_stacks)
             .or_else(with_paths)?;
         self.spend(new.encoded_len());

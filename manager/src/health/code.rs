@@ -57,7 +57,7 @@ conditions! {
     NodeBootCheckFailed: Node, Operators;
     NodeDiskLow: Node, Operators;
     NodeHealthPortClosed: Node, Operators;
-    NodeSitePortClosed: Node, Operators;
+    NodePortClosed: Node, Operators;
     NodeClockSkewed: Node, Operators;
     NodeAddressRejected: Node, Operators;
     NodePortUnreachable: Node, Operators;

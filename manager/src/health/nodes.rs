@@ -5,6 +5,7 @@ use std::time::Duration;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::{self, relative_time};
 use bulkhead_proto::limits;
+use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::Severity::{Critical, Notice, Warning};
 use bulkhead_proto::wire::{Availability, Group, Instance, InstancePhase, Node, NodeStatus, UpdateState};
 
@@ -32,7 +33,7 @@ pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
             failed_boot_checks(node),
             low_disk(node),
             closed_health_port(node),
-            closed_site_port(node),
+            closed_ports(node),
             skewed_clock(node),
             rejected_address(node),
             overdue_certificate(observed, node),
@@ -196,12 +197,13 @@ fn closed_health_port(node: &Node) -> Option<Condition> {
     })
 }
 
-fn closed_site_port(node: &Node) -> Option<Condition> {
-    (node.site_ports_closed_since != 0 && node.status() != NodeStatus::Down).then(|| {
-        let summary = format!("worker {} cannot serve the sites on port 80 or 443", node.name);
-        Condition::new(Code::NodeSitePortClosed, Warning, summary)
-            .since(node.site_ports_closed_since)
-            .because("another process or a service has the port, or the worker runs without root; free the port, or send no clients there")
+fn closed_ports(node: &Node) -> Option<Condition> {
+    (!node.closed_ports.is_empty() && node.status() != NodeStatus::Down).then(|| {
+        let ports = node.closed_ports.iter().map(|port| HostPort::from_number(*port).to_string());
+        let summary = format!("worker {} cannot open host port {}", node.name, Vec::from_iter(ports).join(", "));
+        Condition::new(Code::NodePortClosed, Warning, summary)
+            .since(node.ports_closed_since)
+            .because("another process has the port, the worker reserves it, or the worker runs without root; free the port, or publish another one")
             .suggest(&format!("node logs {}", node.name))
     })
 }

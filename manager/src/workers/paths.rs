@@ -1,4 +1,4 @@
-//! Stores which other nodes a worker cannot reach.
+//! Stores which other nodes a worker cannot reach, and which ports it cannot open.
 //!
 //! The report is the worker's own claim. It only raises a condition, and never changes routes or placements.
 
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::limits::MAX_UNREACHABLE_PEERS;
+use bulkhead_proto::limits::{MAX_CLOSED_PORTS, MAX_UNREACHABLE_PEERS};
 use bulkhead_proto::wire::{Node, UnreachablePeer};
 
 /// Returns the worker's record with the addresses of its heartbeat, or `None` if there is nothing to store.
@@ -34,9 +34,48 @@ pub(crate) fn with_unreachable_peers(
     })
 }
 
+/// Returns the worker's record with the closed ports of its heartbeat, or `None` if there is nothing to store.
+pub(crate) fn with_closed_ports(
+    record: &Node,
+    reported: &[u32],
+    feature_version: u32,
+    now_ms: i64,
+) -> Option<Node> {
+    let ports = Vec::from_iter(BTreeSet::from_iter(
+        reported.iter().copied().take(MAX_CLOSED_PORTS),
+    ));
+    let is_stored = GatedFeature::IngressRoutes.is_enabled(feature_version);
+    (is_stored && ports != record.closed_ports).then(|| Node {
+        ports_closed_since: match record.ports_closed_since {
+            _ if ports.is_empty() => 0,
+            0 => now_ms,
+            since => since,
+        },
+        closed_ports: ports,
+        ..record.clone()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn report_of_closed_ports_is_limited_and_stored_only_when_it_changes() {
+        let mut reported = Vec::from_iter(1..100);
+        assert_eq!(with_closed_ports(&Node::default(), &reported, 1, 10), None);
+        let stored = with_closed_ports(&Node::default(), &reported, 2, 10).expect("a change");
+        assert_eq!(stored.closed_ports.len(), MAX_CLOSED_PORTS);
+        reported.swap(1, 2);
+        assert_eq!(with_closed_ports(&stored, &reported, 2, 20), None);
+
+        let stored = with_closed_ports(&stored, &[80], 2, 30).expect("a change");
+        assert_eq!(
+            (&stored.closed_ports[..], stored.ports_closed_since),
+            (&[80][..], 10)
+        );
+        assert_eq!(with_closed_ports(&stored, &[], 2, 40), Some(Node::default()));
+    }
 
     #[test]
     fn report_of_unreachable_peers_is_validated_limited_and_stored_only_when_it_changes() {

@@ -154,3 +154,33 @@ fn port_in_use(cluster: &TestCluster) {
     assert_eq!(cluster.pids("port"), before);
     eventually("the port responds", || cluster.get("worker-1", 8088, "/health"));
 }
+
+#[test]
+fn port_that_is_taken_on_a_worker_without_a_replica_fails_the_command_and_raises_a_condition() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    let taken = TcpListener::bind(format!("{}:8088", cluster.address("worker-2"))).expect("a free port");
+    cluster.ok("service create -d --name web --constraint node.name==worker-1 --publish 8088:80 web:1");
+    let wait_for_condition = |is_expected: bool| {
+        eventually("the status follows the port", || {
+            let status = cluster.run("status").out;
+            (status.contains("worker worker-2 cannot open host port 8088") == is_expected)
+                .then_some(())
+                .ok_or(status)
+        });
+    };
+    wait_for_condition(true);
+    cluster
+        .run("service scale --wait-timeout 10s web=1")
+        .assert_error(4, "BH-E0100")
+        .assert_contains("node worker-2: host port 8088 cannot be opened");
+    drop(taken);
+    cluster.ok("service scale web=1");
+    cluster
+        .get("worker-2", 8088, "/health")
+        .expect("the port is open");
+    wait_for_condition(false);
+}

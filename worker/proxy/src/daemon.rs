@@ -23,6 +23,7 @@ use bulkhead_launcher_protocol::message::Request;
 use bulkhead_platform::hardening::{DaemonKind, descriptor_limit};
 use bulkhead_platform::logging;
 use bulkhead_platform::metrics::Scrape;
+use bulkhead_proto::limits::MAX_CLOSED_PORTS;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::from_proxy::Message as From;
 use bulkhead_proto::wire::node_query::Query;
@@ -369,6 +370,9 @@ impl ProxyState {
             return Ok(());
         }
         self.has_reported_ports = true;
+        for reason in self.port_errors.values().take(MAX_CLOSED_PORTS) {
+            tracing::warn!(%reason, "a port is closed");
+        }
         let ports = self.port_errors.iter().map(|(port, reason)| FailedPort {
             port: port.number(),
             reason: reason.clone(),

@@ -47,6 +47,18 @@ pub(crate) struct BindAddress {
 }
 
 impl BindAddress {
+    /// Returns whether a bind error only means that this node is not the one that listens on the address.
+    fn belongs_to_another_node(self, publish_address: IpAddr, error: io::ErrorKind) -> bool {
+        self.ip.is_some_and(|ip| match error {
+            io::ErrorKind::AddrNotAvailable => true,
+            // The nodes of a single-machine cluster share the host's other addresses.
+            io::ErrorKind::AddrInUse => {
+                publish_address.is_loopback() && !ip.is_loopback() && !ip.is_unspecified()
+            }
+            _ => false,
+        })
+    }
+
     /// Returns the addresses of this port's sockets, on a node whose ports listen on `publish_address` by default.
     pub(crate) fn socket_addresses(self, publish_address: IpAddr) -> Vec<SocketAddr> {
         let at = |ip| SocketAddr::new(ip, self.port.port());
@@ -126,7 +138,7 @@ impl IngressProxy {
             };
             match open {
                 Ok(open) => drop(self.ports.insert(bind, open)),
-                Err(error) if bind.ip.is_some() && error.kind() == io::ErrorKind::AddrNotAvailable => {
+                Err(error) if bind.belongs_to_another_node(self.address, error.kind()) => {
                     self.foreign.insert(bind);
                 }
                 Err(error) => {

@@ -89,8 +89,8 @@ pub(crate) struct JoinedWorker {
     pub(crate) unreachable_addresses: watch::Sender<Vec<String>>,
     /// Whether the proxy cannot listen on `--health-address`.
     pub(crate) is_health_port_closed: watch::Sender<bool>,
-    /// Whether the proxy cannot serve the sites on port 80 or 443.
-    pub(crate) is_site_port_closed: watch::Sender<bool>,
+    /// The host ports that the proxy cannot open, as in a heartbeat.
+    pub(crate) closed_ports: watch::Sender<Vec<u32>>,
 }
 
 /// Runs until the node has left the cluster or a component fails. If the node has just joined, `joined`
@@ -119,7 +119,7 @@ pub(crate) async fn run(
         traffic_faults: ActiveTrafficFaults::default(),
         unreachable_addresses: watch::Sender::default(),
         is_health_port_closed: watch::Sender::default(),
-        is_site_port_closed: watch::Sender::default(),
+        closed_ports: watch::Sender::default(),
         node,
         key_store,
     });
@@ -321,7 +321,7 @@ async fn spawn_components(
         stats_requests: count,
         unreachable_addresses: member.unreachable_addresses.subscribe(),
         is_health_port_closed: member.is_health_port_closed.subscribe(),
-        is_site_port_closed: member.is_site_port_closed.subscribe(),
+        closed_ports: member.closed_ports.subscribe(),
         queries,
         agent_summary: agent.summary.subscribe(),
         inputs: inputs.clone(),

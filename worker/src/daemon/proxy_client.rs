@@ -10,7 +10,6 @@ use crate::daemon::proxy_watchdog::PING_INTERVAL;
 use crate::daemon::reserved_addresses;
 use crate::session::{ManagerConnection, StatsReply};
 use bulkhead_launcher_protocol::message::Request;
-use bulkhead_proto::ingress::SITE_PORTS;
 use bulkhead_proto::limits;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::revocation::ValidIdentities;
@@ -78,7 +77,6 @@ pub(crate) async fn run(
     }
     while configs.has_changed().is_ok() {
         if !configs.borrow_and_update().as_deref().is_some_and(is_needed) {
-            member.is_site_port_closed.send_replace(false);
             tokio::select! {
                 biased;
                 _ = configs.changed() => {} // an error ends the loop
@@ -115,6 +113,7 @@ pub(crate) async fn run(
             never = member.proxy_watchdog.watch(&member.node.runtime) => match never {},
         };
         member.unreachable_addresses.send_replace(Vec::new());
+        member.closed_ports.send_replace(Vec::new());
         if let Err(error) = result {
             tracing::warn!(%error, "lost the connection to the proxy; reconnecting");
         }
@@ -153,15 +152,6 @@ async fn serve_proxy(
     let mut faults = member.traffic_faults.remaining(Instant::now());
     let mut ping_at = Instant::now() + PING_INTERVAL;
     loop {
-        let has_sites = carried
-            .borrow()
-            .iter()
-            .flat_map(|config| &config.published)
-            .any(|list| list.sites.is_some());
-        let has_failed = SITE_PORTS
-            .iter()
-            .any(|port| port_errors.borrow().contains_key(port));
-        member.is_site_port_closed.send_replace(has_sites && has_failed);
         let (number, message) = tokio::select! {
             biased;
             Ok(()) = managers.changed() => (0, To::Member(membership(member))),
@@ -198,6 +188,8 @@ async fn serve_proxy(
                     From::Pong(_) => member.proxy_watchdog.record_response(),
                     From::FailedPorts(received) => {
                         member.is_health_port_closed.send_replace(received.is_health_port_closed);
+                        let closed = received.ports.iter().take(limits::MAX_CLOSED_PORTS);
+                        member.closed_ports.send_replace(closed.map(|error| error.port).collect());
                         let ports = received.ports.into_iter();
                         let ports = ports.map(|error| (HostPort::from_number(error.port), error.reason));
                         port_errors.send_replace(ports.collect());

@@ -66,7 +66,7 @@ pub(super) fn with_troubled_sites() -> Observation {
         });
     }
     cluster.edit(&id("w1"), |node: &mut Node| {
-        node.site_ports_closed_since = START_MS
+        (node.closed_ports, node.ports_closed_since) = (vec![443], START_MS);
     });
     cluster.edit(&[1; 16], |cluster: &mut Cluster| {
         let ingress = cluster.ingress.get_or_insert_default();

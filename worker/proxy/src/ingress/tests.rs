@@ -432,3 +432,24 @@ fn port_on_a_wildcard_address_listens_only_for_that_address_family() {
         assert_eq!(format!("{addresses:?}"), expected, "{ip} on {publish_address}");
     }
 }
+
+#[test]
+fn taken_port_is_an_error_unless_the_nodes_of_one_machine_share_its_address() {
+    for (publish_address, ip, is_error) in [
+        ("127.0.0.2", "192.0.2.1", false),
+        ("127.0.0.2", "127.0.0.1", true),
+        ("127.0.0.2", "0.0.0.0", true),
+        ("0.0.0.0", "192.0.2.1", true),
+    ] {
+        let bind = BindAddress {
+            ip: ip.parse().ok(),
+            ..tcp(80)
+        };
+        let own = publish_address.parse().expect("an address");
+        assert_ne!(
+            bind.belongs_to_another_node(own, std::io::ErrorKind::AddrInUse),
+            is_error,
+            "{ip} on {own}"
+        );
+    }
+}

@@ -44,7 +44,7 @@ impl RouteWait {
     /// Checks the routes and ports of the service `name` if that is due, and returns whether the wait is over.
     ///
     /// # Errors
-    /// Fails if no node of a replica serves them after [`ROUTE_TIMEOUT`].
+    /// Fails if, after [`ROUTE_TIMEOUT`], no node of a replica serves them or a worker cannot open a port.
     pub(super) async fn poll(
         &mut self,
         name: &str,
@@ -73,7 +73,7 @@ impl RouteWait {
         let is_over = is_over(&subject, &check, waited)?;
         if is_over && !check.problem.is_empty() {
             frontend.warn(&format!(
-                "{subject}: not every worker serves its routes or ports: {problem}"
+                "{subject}: not every worker has confirmed its routes or ports: {problem}"
             ));
         } else if !is_over && waited >= REPORT_DELAY {
             frontend.progress(name, &self.line);
@@ -82,7 +82,7 @@ impl RouteWait {
     }
 }
 
-/// Decides whether the wait ends. One broken worker can prolong it, but cannot fail the deployments of the others.
+/// Decides whether the wait ends. A worker that does not respond can prolong it, but cannot make it fail.
 fn is_over(subject: &str, check: &CheckRoutesResponse, waited: Duration) -> Result<bool, ClientError> {
     if waited < ROUTE_TIMEOUT {
         return Ok(check.is_served && !check.is_pending);
@@ -94,7 +94,7 @@ fn is_over(subject: &str, check: &CheckRoutesResponse, waited: Duration) -> Resu
         Code::NotConverged,
         subject.to_owned(),
         format!(
-            "its tasks run, but none of their nodes can serve it: {}",
+            "its tasks run, but its routes or ports do not work on every worker: {}",
             printable(&check.problem)
         ),
         "the change stays in effect; see 'bulkhead status', and give an application that starts slowly a health check",

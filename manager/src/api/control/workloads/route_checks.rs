@@ -11,7 +11,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{Code, NodeId};
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
 use futures::StreamExt as _;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use self::ports::PortSurvey;
@@ -22,7 +22,6 @@ use crate::plan::written;
 use crate::queries::node_name;
 use crate::sites::target_ports::{self, NewTargets};
 use crate::status_error::failed_precondition;
-use crate::workers::node_query::MAX_CONCURRENT_QUERIES;
 use crate::workers::site_reports::{self, reporting_node};
 use crate::workers::sites::table;
 
@@ -33,6 +32,9 @@ const MAX_PROBED_TASKS: usize = 4;
 const REPEAT_PERIOD: Duration = Duration::from_millis(100);
 /// Minimum time between two queries to a node.
 const REPEAT_INTERVAL: Duration = Duration::from_millis(5);
+/// Time limit for the reports of all nodes. It is shorter than a client's, so that a silent worker cannot fail the request.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(3);
+const NO_RESPONSE: &str = "the worker did not respond in time";
 const NO_REPLICA: &str = "no replica runs on a node that responds";
 
 /// Each node's report, or the reason why it is missing.
@@ -98,13 +100,7 @@ impl ControlService {
                 )
                 .await;
                 let name = |node: &NodeId| node_name(&view, node.as_bytes());
-                response.is_served = routes.queries.is_empty();
-                for (node, report) in of_routes {
-                    let readiness = report.map(|report| report.readiness());
-                    response.is_served |=
-                        readiness == Ok(RouteReadiness::Served) && routes.replica_nodes.contains(&node);
-                    record_problem(&mut response, &name(&node), readiness);
-                }
+                routes.evaluate(&of_routes, name, &mut response);
                 if response.is_served {
                     ports.evaluate(&of_ports, name, &mut response);
                 }
@@ -115,9 +111,18 @@ impl ControlService {
 
     /// Sends the queries, and repeats those with a pending result for [`REPEAT_PERIOD`].
     async fn collect_readiness(&self, queries: &[(NodeId, SiteQuery)]) -> Reports {
-        let (started_at, mut reports, mut pending) = (Instant::now(), Reports::new(), queries.to_vec());
+        let (started_at, mut pending) = (Instant::now(), queries.to_vec());
+        let mut reports = Reports::from_iter(
+            queries
+                .iter()
+                .map(|(node, _)| (*node, Err(NO_RESPONSE.to_owned()))),
+        );
         loop {
-            let latest: Reports = site_reports::ask(&self.context, pending.clone()).collect().await;
+            let asked = site_reports::ask(&self.context, pending.clone());
+            let latest: Reports = asked
+                .take_until(sleep_until(started_at + SURVEY_TIMEOUT))
+                .collect()
+                .await;
             reports.extend(latest);
             pending.retain(|(node, _)| reports.get(node).is_none_or(is_pending));
             if pending.is_empty() || started_at.elapsed() >= REPEAT_PERIOD {
@@ -134,6 +139,10 @@ fn is_pending(report: &Result<SiteReport, String>) -> bool {
         report.as_ref().map(SiteReport::readiness),
         Ok(RouteReadiness::Served | RouteReadiness::PortClosed)
     )
+}
+
+fn has_closed_port(report: &Result<SiteReport, String>) -> bool {
+    matches!(report, Ok(report) if report.readiness() == RouteReadiness::PortClosed)
 }
 
 /// Returns the workers that can be expected to respond.
@@ -195,11 +204,7 @@ fn plan_survey(state: &State, service: &Service) -> Result<RouteSurvey, String> 
         ..Default::default()
     };
     let others = ready_workers(state).filter(|node| !replica_nodes.contains(node));
-    let nodes = replica_nodes
-        .iter()
-        .copied()
-        .chain(others)
-        .take(MAX_CONCURRENT_QUERIES);
+    let nodes = replica_nodes.iter().copied().chain(others);
     let queries = nodes.map(|node| (node, query.clone())).collect();
     Ok(RouteSurvey {
         queries,
@@ -207,16 +212,70 @@ fn plan_survey(state: &State, service: &Service) -> Result<RouteSurvey, String> 
     })
 }
 
-/// Adds a node's problem to the response, which keeps the first one that waiting may solve.
-fn record_problem(response: &mut CheckRoutesResponse, node: &str, readiness: Result<RouteReadiness, String>) {
-    let (is_pending, problem) = match &readiness {
-        Ok(RouteReadiness::Served) => return,
-        Ok(RouteReadiness::PortClosed) => (false, "it cannot open port 80 or 443"),
-        Ok(RouteReadiness::Unspecified) => (true, "it has not applied the routes"),
-        Ok(RouteReadiness::NoCertificate) => (true, "it has no certificate for the site"),
-        Err(reason) => (true, reason.as_str()),
-    };
-    if !response.is_pending {
-        (response.is_pending, response.problem) = (is_pending, format!("node {node}: {problem:.200}"));
+impl RouteSurvey {
+    /// Stores the result in `response`. The node of a replica must serve the routes, and no node may have their ports closed.
+    fn evaluate(
+        &self,
+        reports: &Reports,
+        name: impl Fn(&NodeId) -> String,
+        response: &mut CheckRoutesResponse,
+    ) {
+        let serves = |node: &NodeId| matches!(reports.get(node), Some(Ok(report)) if report.readiness() == RouteReadiness::Served);
+        let is_confirmed = self.queries.is_empty() || self.replica_nodes.iter().any(serves);
+        response.is_served = is_confirmed && !reports.values().any(has_closed_port);
+        response.is_pending = reports.values().any(is_pending);
+        let problems = reports.iter().filter_map(|(node, report)| {
+            let problem = match report.as_ref().map(SiteReport::readiness) {
+                Ok(RouteReadiness::Served) => return None,
+                Ok(RouteReadiness::PortClosed) => "it cannot open port 80 or 443",
+                Ok(RouteReadiness::Unspecified) => "it has not applied the routes",
+                Ok(RouteReadiness::NoCertificate) => "it has no certificate for the site",
+                Err(reason) => reason.as_str(),
+            };
+            Some((is_pending(report), node, problem))
+        });
+        // A closed port comes first, because waiting does not solve it.
+        if let Some((_, node, problem)) = problems.min() {
+            response.problem = format!("node {}: {problem:.200}", name(node));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use RouteReadiness::{PortClosed, Served, Unspecified};
+
+    use super::*;
+
+    #[test]
+    fn routes_need_a_confirmation_from_a_replica_and_no_closed_port() {
+        let nodes = [1, 2, 3].map(|n: u8| NodeId::try_from(&[n; 16][..]).expect("an id"));
+        let survey = RouteSurvey {
+            queries: nodes.map(|node| (node, SiteQuery::default())).into(),
+            replica_nodes: [nodes[0]].into(),
+        };
+        let behind = "node w: it has not applied the routes";
+        let closed = "node w: it cannot open port 80 or 443";
+        for (sent, expected) in [
+            ([Served, Served, Served], (true, false, "")),
+            ([Served, Unspecified, Served], (true, true, behind)),
+            ([Unspecified, Served, Served], (false, true, behind)),
+            ([Served, Served, PortClosed], (false, false, closed)),
+            ([Served, Unspecified, PortClosed], (false, true, closed)),
+        ] {
+            let reports = sent.map(|readiness| {
+                Ok(SiteReport {
+                    readiness: readiness.into(),
+                    ..Default::default()
+                })
+            });
+            let reports: Reports = nodes.into_iter().zip(reports).collect();
+            let mut response = CheckRoutesResponse::default();
+            survey.evaluate(&reports, |_| "w".to_owned(), &mut response);
+            assert_eq!(
+                (response.is_served, response.is_pending, response.problem.as_str()),
+                expected
+            );
+        }
     }
 }

@@ -10,10 +10,9 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::{State, current_spec};
 
-use super::{NO_REPLICA, Reports, is_pending, ready_workers};
+use super::{NO_REPLICA, Reports, has_closed_port, is_pending, ready_workers};
 use crate::queries::feature_version;
 use crate::sites::target_ports::current_tasks;
-use crate::workers::node_query::MAX_CONCURRENT_QUERIES;
 use crate::workers::published::is_published;
 use crate::workers::site_reports::reporting_node;
 
@@ -55,9 +54,6 @@ impl PortSurvey {
         if is_published(spec) {
             nodes.extend(ready_workers(state).filter(|node| !local.contains_key(node)));
         }
-        if !spec.ports.iter().any(follows_address) {
-            nodes.truncate(MAX_CONCURRENT_QUERIES);
-        }
         let query = |node: NodeId| {
             let own = local.get(&node).copied();
             let ports = spec
@@ -87,7 +83,8 @@ impl PortSurvey {
         })
     }
 
-    /// Adds the result to `response`. Each port must be open on the node of a replica, or on one that has its listen address.
+    /// Adds the result to `response`. Each port must be open on the node of a replica, or on one that has its listen address,
+    /// and closed on no worker.
     pub(super) fn evaluate(
         &self,
         reports: &Reports,
@@ -109,15 +106,17 @@ impl PortSurvey {
                 port.on_host()
             );
         }
-        let problem = self.queries.iter().find_map(|(node, query)| {
-            let problem = match reports.get(node)? {
+        let problems = self.queries.iter().filter_map(|(node, query)| {
+            let report = reports.get(node)?;
+            let problem = match report {
                 Ok(report) => self.describe(*node, query, report)?,
                 Err(reason) => reason.clone(),
             };
-            Some(format!("node {}: {problem:.200}", name(node)))
+            Some((has_closed_port(report), node, problem))
         });
-        if let Some(problem) = problem {
-            response.problem = problem;
+        if let Some((is_closed, node, problem)) = problems.min_by_key(|(is_closed, ..)| !is_closed) {
+            response.is_served &= !is_closed;
+            response.problem = format!("node {}: {problem:.200}", name(node));
         }
         response.is_pending |= reports.values().any(is_pending);
     }
@@ -205,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn port_must_be_open_on_the_node_of_a_replica_or_of_its_address() {
+    fn port_must_be_open_on_one_node_and_closed_on_none() {
         let report = |readiness: RouteReadiness, open_ports: Vec<u32>| SiteReport {
             readiness: readiness.into(),
             open_ports,
@@ -219,7 +218,9 @@ mod tests {
         let nowhere = "no worker that responds has the listen address of host port 8080";
         for (address, sent, expected) in [
             (0, [open, open], (true, false, "")),
-            (0, [open, closed], (true, false, taken)),
+            (0, [open, closed], (false, false, taken)),
+            (0, [behind, closed], (false, true, taken)),
+            (1, [closed, open], (false, false, taken)),
             (0, [closed, open], (false, false, taken)),
             (
                 0,
