@@ -256,3 +256,14 @@ async fn raft_log_tolerates_missing_preallocated_segment_file() {
     assert!(removed > 2, "{removed} spares");
     assert_eq!(read_all(&mut store).await.len(), 29);
 }
+
+#[test]
+fn cached_entry_does_not_keep_its_receive_buffer() {
+    let (mut log, buffer) = (view::InMemoryLogView::default(), Bytes::from(vec![7; 8_192]));
+    let entry = Entry {
+        log_id: log_id(1, 1),
+        payload: EntryPayload::Normal(RaftCommand(buffer.slice(..10))),
+    };
+    log.append(entry).expect("the first entry");
+    assert!(log.cache_bytes > 0 && buffer.is_unique());
+}

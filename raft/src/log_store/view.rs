@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use bulkhead_proto::wire::{EntryId, LogRecord};
+use bytes::Bytes;
 use openraft::EntryPayload;
 
 use super::files::segment_name;
@@ -105,7 +106,7 @@ impl InMemoryLogView {
     }
 
     /// Appends the next entry. An empty log may start at any index.
-    pub(super) fn append(&mut self, entry: Entry) -> io::Result<()> {
+    pub(super) fn append(&mut self, mut entry: Entry) -> io::Result<()> {
         let index = entry.log_id.index;
         let last = self.now.last.map(|last| last.index);
         if let Some(last) = last.filter(|last| last.checked_add(1) != Some(index)) {
@@ -114,6 +115,10 @@ impl InMemoryLogView {
             ));
         }
         self.now.last = Some(entry.log_id);
+        // A decoded command shares its receive buffer, which can be far larger than what the cache counts.
+        if let EntryPayload::Normal(command) = &mut entry.payload {
+            command.0 = Bytes::copy_from_slice(&command.0);
+        }
         let stays = |last: &Entry| last.log_id.index >= index;
         if !(is_injected(Bug::KeepsTruncatedInCache) && self.cache.back().is_some_and(stays)) {
             self.cache_bytes += entry_size(&entry);
