@@ -213,7 +213,8 @@ impl TestCluster {
         );
         poll_until(&what, WAIT_TIMEOUT, async || socket.exists()).await?;
         let socket = socket.to_string_lossy();
-        let mut line = [subcommand, &["--socket", &socket]].concat();
+        // Release 0.1, which the benchmarks use as a baseline, knows only this spelling.
+        let mut line = [&["cluster"], subcommand, &["--socket", &socket]].concat();
         if machine.role == Role::Manager {
             line.extend(["--listen", &machine.address, "--advertise", &machine.address]);
             line.extend(["--name", &machine.name]);
