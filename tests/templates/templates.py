@@ -4,6 +4,7 @@ Usage: templates.py DOKPLOY_CHECKOUT COOLIFY_CHECKOUT CACHE_DIRECTORY
 
 Of the files that Compose accepts, 98% must be accepted, or need only a grant or something that least privilege forbids.
 Any other reason is a gap, even if the file also needs a privilege. templates.sh starts the cluster.
+Without CAP_SYS_RESOURCE, as in a container, a file whose `ulimits` exceed those of this host cannot be judged, and does not count.
 """
 
 import hashlib
@@ -20,7 +21,9 @@ from pathlib import Path
 from platforms import prepare_coolify, prepare_dokploy
 
 REQUIRED_SHARE = 0.98
+EXIT_UNSCHEDULABLE = 7
 EXIT_CHANGES = 11
+CAP_SYS_RESOURCE = 24
 GRANTS = re.compile(r"^\S+: .* is not granted$", re.MULTILINE)
 # The kinds of findings that least privilege forbids.
 FORBIDDEN = {"privileged", "capability", "unconfined", "host-namespace", "docker-socket"}
@@ -41,12 +44,20 @@ def is_accepted_by_compose(project, cache):
     return verdict.read_text() == "0"
 
 
+def can_raise_ulimits():
+    capabilities = re.search(r"^CapEff:\s*(\w+)", Path("/proc/self/status").read_text(), re.MULTILINE)
+    return bool(int(capabilities[1], 16) >> CAP_SYS_RESOURCE & 1)
+
+
 def classify(project):
     """Returns the class of a project, and the reasons why it is not accepted."""
     (project.parent / "files").mkdir(exist_ok=True)
     plan = run(["bulkhead", "stack", "plan", "--allow-path", "../files", "app"], project)
     if plan.returncode == EXIT_CHANGES:
         return "accepted", []
+    obstacles = set(re.findall(r"^ +1 node: (\w+)", plan.stdout, re.MULTILINE))
+    if plan.returncode == EXIT_UNSCHEDULABLE and obstacles == {"ulimit"} and not can_raise_ulimits():
+        return "not judged", ["its ulimits exceed those of this host"]
     config = json.loads(run(["bulkhead", "stack", "config", "--allow-path", "../files"], project).stdout)
     forbidden = [finding["kind"] for finding in config["denied"] if finding["kind"] in FORBIDDEN]
     grants = GRANTS.findall(plan.stderr)
@@ -75,7 +86,7 @@ def main():
                 verdict, reasons = classify(project) if is_accepted_by_compose(project, cache) else ("invalid", [])
             counts[verdict] += 1
             print(f"{verdict}: {source.relative_to(checkout)}", *reasons, sep="\n    ", flush=True)
-    valid = counts.total() - counts["invalid"]
+    valid = counts.total() - counts["invalid"] - counts["not judged"]
     print(f"{dict(counts)}\n{valid - counts['gap']} of the {valid} files that Compose accepts have no gap")
     sys.exit(valid <= counts["invalid"] or valid - counts["gap"] < REQUIRED_SHARE * valid)
 
