@@ -5,7 +5,8 @@ x-member: &member
   restart: always
   configs: [{source: galera, target: /etc/mysql/mariadb.conf.d/99-galera.cnf}]
   healthcheck:
-    test: mariadb -e "SHOW STATUS LIKE 'wsrep_local_state_comment'" | grep Synced
+    # A donor is healthy. Bulkhead would otherwise replace it during a slow state transfer.
+    test: mariadb -e "SHOW STATUS LIKE 'wsrep_local_state_comment'" | grep -E 'Synced|Donor'
     interval: 3s
     start_period: 5m
 services:
