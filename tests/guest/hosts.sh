@@ -5,6 +5,7 @@
 # GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, deployments, ingress, backups, task_limits, tpm and dev_up.
 # The phases last_release, failover, slow_network and two_years each need only the phase boot, and end with guests that have no package.
 # With debug binaries or on a busy host, GUEST_QEMU_OPTIONS='-m 1536 -icount shift=0' slows the guests' clocks, so that no request times out.
+# Those clocks drift apart within minutes, however, and a manager rejects requests once its clock differs by 30 s.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
