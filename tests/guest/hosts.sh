@@ -271,6 +271,7 @@ bulkhead --socket /var/lib/bulkhead-manager/manager.sock backup key create -o re
 bulkhead backup schedule --repository rest:http://$SUBNET.1:8000/cluster --secret backup --schedule '0 0 29 2 *'
 bulkhead backup create --cluster
 bulkhead backup verify --repository rest:http://$SUBNET.1:8000/cluster --credentials backup.env --recovery-key recovery.key </dev/null
+rm recovery.key
 bulkhead backup schedule --remove
 bulkhead backup create --volume db-data
 bulkhead backup prune --volume db-data
@@ -431,7 +432,8 @@ phase_purge() {
     on server2 'test -e /var/lib/bulkhead-manager/keys && find /var/lib/bulkhead-worker -name "*.aof" | grep -q .' ||
         fail "the removal deleted data"
     pass "the removal stops all processes and keeps the data"
-    for_each_guest purge_package
+    purge_package server1
+    purge_package server2
 }
 
 phase_bad_input() {
