@@ -178,8 +178,9 @@ run_phases() {
     local phase started
     [ $# -gt 1 ] || fail "usage: $0 PACKAGE-DIRECTORY [PHASE...]; the phases are: ${PHASES[*]} stop"
     [ "$(id -u)" = 0 ] || fail "the guests' network needs root; run: sudo make test-full ONLY=$1"
-    deb=$(realpath "$2"/bulkhead_*_amd64.deb)
-    tarball=$(realpath "$2"/bulkhead-*-linux-amd64.tar.gz)
+    # The directory can still have the files of an earlier version. The checksums list only the current ones.
+    deb=$(realpath "$2")/$(grep -o 'bulkhead_.*_amd64.deb' "$2/SHA256SUMS")
+    tarball=$(realpath "$2")/$(grep -o 'bulkhead-.*-linux-amd64.tar.gz' "$2/SHA256SUMS")
     shift 2
     # Deleting the file `load` ends a request loop.
     if [ $# = 0 ]; then
