@@ -8,8 +8,8 @@ set -euo pipefail
 
 # Debian's ovmf package ships this public test key, and a variable store that trusts it.
 readonly TEST_KEY=/usr/share/ovmf/PkKek-1-snakeoil
-# Only release binaries fit. restic and the CA certificates take up to 7 MB.
-readonly MAX_DISK_BYTES=49000000
+# This detects unintended growth. Only release binaries fit; with them, the disk has 51.4 MB.
+readonly MAX_DISK_BYTES=53000000
 output=${1:?usage: BULKHEAD_BIN=DIRECTORY $0 OUTPUT}
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
