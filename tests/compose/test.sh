@@ -115,6 +115,9 @@ bulkhead service update --force keeper
 kept=$(bulkhead exec keeper -- /bin/bulkhead-probe keep /kept second)
 grep -q 'first second' <<<"$kept" || fail "the new task does not see the data of the previous task: $kept"
 ok "exec wrote to the volume, and the data outlived the task"
+interfaces=$(bulkhead exec keeper -- /bin/bulkhead-probe cat /proc/net/dev)
+[[ $interfaces == *eth0:* ]] || fail "the task has no eth0: $interfaces"
+ok "the task has eth0"
 
 say "The host monitors the cluster"
 check() { bash "$here/../../tests/monitoring/check.sh" "$@"; }
@@ -197,14 +200,14 @@ done
 ok "managers: non-root user, no capabilities in any set, seccomp filter, read-only root filesystem"
 for worker in "${workers[@]}"; do
     launcher=$(pid_of "$worker")
-    must "$worker: the launcher's capabilities" "$(status "$launcher" CapBnd)" 00000000002800c2 # SYS_ADMIN, SYS_PTRACE, SETUID, SETGID, DAC_OVERRIDE
+    must "$worker: the launcher's capabilities" "$(status "$launcher" CapBnd)" 00000000002810c2 # SYS_ADMIN, NET_ADMIN, SYS_PTRACE, SETUID, SETGID, DAC_OVERRIDE
     agent=$(pgrep -P "$launcher" -x bulkhead-worker)
     must "$worker: the worker's user" "$(status "$agent" Uid | cut -f1)" 1879047936
     for set in CapInh CapPrm CapEff CapAmb; do must "$worker: the worker's $set" "$(status "$agent" $set)" $nothing; done
     must "$worker: the worker's seccomp" "$(status "$agent" Seccomp)" 2
     must "$worker: the managers' token" "$(docker inspect -f '{{range .Mounts}}{{.Name}} {{end}}' "${id[$worker]}" | grep -c manager || true)" 0
 done
-ok "workers: the launcher has five capabilities, the worker none"
+ok "workers: the launcher has six capabilities, the worker none"
 seen=$(curl -s --max-time 5 "http://$(address worker-2)/inspect")
 for set in CapInh CapPrm CapEff CapBnd CapAmb; do grep -q "\"$set\":\"$nothing\"" <<<"$seen" || fail "a task has capabilities: $seen"; done
 if grep -Eq 'docker|/data/' <<<"$seen"; then fail "node paths are visible in a task: $seen"; fi

@@ -57,6 +57,7 @@ const CONTAINER_OPTIONS: &[&str] = &[
 /// The further options of a worker, whose launcher creates sandboxes.
 const WORKER_OPTIONS: &[&str] = &[
     "--cap-add=SYS_ADMIN",                // mounts, namespaces and cgroups of tasks
+    "--cap-add=NET_ADMIN",                // the eth0 of each task
     "--cap-add=SYS_PTRACE",               // `exec` joins the namespaces of a task whose PID 1 is not dumpable
     "--cap-add=SYS_CHROOT",               // and its mount namespace, which belongs to another user
     "--security-opt=seccomp=unconfined",  // Docker's profile denies pivot_root

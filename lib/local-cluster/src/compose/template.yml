@@ -35,6 +35,7 @@ x-worker: &worker
   cap_drop: [ALL]
   cap_add:
     - SYS_ADMIN        # mounts, namespaces and cgroup limits of tasks
+    - NET_ADMIN        # creates the eth0 of each task
     - SETUID           # SETUID and SETGID: write a task's IDs, which differ from the container's, to its user namespace's
     - SETGID           # ID maps, create files with those IDs, and switch to the worker's user
     - DAC_OVERRIDE     # the launcher opens volume directories, which belong to the tasks' users
