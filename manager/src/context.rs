@@ -11,7 +11,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use crate::auth::audit::AuditBuffer;
-use crate::auth::authz::Principal;
+use crate::auth::authz::{Principal, stale_replica_error};
 use crate::keys::key_ring::KeyRing;
 use crate::metrics::ManagerMetrics;
 use crate::plan::AtomicChangeSet;
@@ -75,6 +75,16 @@ impl ManagerContext {
     /// Returns the current Raft term if this manager is the leader.
     pub(crate) fn leading(&self) -> Option<u64> {
         self.replica.leadership().borrow().leading
+    }
+
+    /// Pauses a transfer of secret data while the Raft replica is out of date. Fails if it stays so for longer than a
+    /// request may wait.
+    pub(crate) async fn pause_while_stale(&self) -> Result<(), Status> {
+        self.fresh.wait_until_fresh().await;
+        self.fresh
+            .is_fresh()
+            .then_some(())
+            .ok_or_else(stale_replica_error)
     }
 
     /// Generates an id for a request of this manager itself, or returns `None` if the entropy source fails.

@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::backup::{BackupAppendix, CreateBackupError, authentication_key, create_backup};
-use crate::auth::authz::{Principal, stale_replica_error};
+use crate::auth::authz::Principal;
 use crate::context::ManagerContext;
 use crate::images::{BlobError, ImageRegistry};
 use crate::queries;
@@ -134,9 +134,7 @@ impl BackupSender {
     }
 
     async fn send(&self, bytes: &[u8]) -> Result<(), Status> {
-        if !self.context.fresh.is_fresh() {
-            return Err(stale_replica_error());
-        }
+        self.context.pause_while_stale().await?;
         check_task(&self.context.replica.state(), self.node, &self.task_id)?;
         for data in bytes.chunks(limits::CHUNK_BYTES) {
             let message = FetchBackupResponse {

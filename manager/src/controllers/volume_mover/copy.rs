@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::plan::{MoveAttempt, obstacle};
-use crate::auth::authz::stale_replica_error;
 use crate::context::ManagerContext;
 use crate::queries::node_name;
 use crate::replication::peers::PeerManagers;
@@ -171,9 +170,7 @@ impl CopyProcess {
             ticks.tick().await;
             attempts += 1;
             // The request carries the volume's key, so the node must still be entitled to it.
-            if !context.fresh.is_fresh() {
-                return Err(stale_replica_error());
-            }
+            context.pause_while_stale().await?;
             let state = context.replica.state();
             let volume = volumes::existing(&state, volume_id)?;
             if is_import {

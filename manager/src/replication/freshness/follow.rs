@@ -209,6 +209,12 @@ impl FreshnessMonitor {
         Some(response.ok()?.into_inner())
     }
 
+    /// Makes the replica stale until the leader's next response.
+    #[cfg(test)]
+    pub(crate) fn expire(&self) {
+        self.state().confirmed_sent_at = None;
+    }
+
     /// Locks the freshness state and updates it with the replica's applied index.
     fn state(&self) -> MutexGuard<'_, ReplicaFreshnessTracker> {
         let mut state = lock(&self.state);

@@ -110,17 +110,14 @@ pub(crate) fn create(
         BackupAppendix::Volumes(volumes),
     )?;
     tracing::info!(target: "audit", actor, index = state.index(), "creating a backup");
-    let fresh = context.fresh.clone();
+    let context = context.clone();
     // Although encrypted, a backup holds the whole cluster, so the caller must stay authorized until the last
     // chunk is sent.
     let sent = move |chunk: BackupChunk| {
-        if fresh.is_fresh() {
-            Ok(chunk)
-        } else {
-            Err(crate::auth::authz::stale_replica_error())
-        }
+        let context = context.clone();
+        async move { context.pause_while_stale().await.map(|()| chunk) }
     };
-    Ok(stream::iter(parts).map(sent).boxed())
+    Ok(stream::iter(parts).then(sent).boxed())
 }
 
 /// Stores the time and the root CA of a backup that its client has stored. Every manager reports them from the cluster state.
@@ -166,7 +163,28 @@ mod tests {
 
     use super::*;
     use crate::api::control::testing::assert_error;
-    use crate::testing::{cluster_of, objects, ring};
+    use crate::testing::{TestManager, cluster_of, objects, ring, wait_until};
+
+    #[tokio::test]
+    async fn backup_outlasts_a_moment_of_staleness_but_sends_nothing_without_a_quorum() {
+        let manager = TestManager::start().await;
+        let public = Key::generate(&SystemEntropy).expect("random").public().to_vec();
+        let state = manager.replica.state();
+        let with_key = AtomicChangeSet::editing(cluster(&state).expect("a cluster"), |cluster| {
+            cluster.recovery_key = Some(RecoveryKey { public, since: 1 });
+        });
+        manager.commit(with_key.changes).await;
+        let start = || create(&manager.context, "admin", 0).expect("a backup");
+        let (mut interrupted, mut isolated) = (start(), start());
+
+        manager.fresh.expire();
+        interrupted.next().await.expect("a chunk").expect("it has waited");
+
+        manager.replica.shutdown().await;
+        wait_until(|| !manager.fresh.is_fresh()).await;
+        let status = isolated.next().await.expect("a status").expect_err("no data");
+        assert_error(&status, Code::NoQuorum, "no contact with a leader", "");
+    }
 
     #[test]
     fn existing_backup_recovery_key_is_overwritten_only_with_the_replace_flag() {
