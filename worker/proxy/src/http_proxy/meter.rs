@@ -35,6 +35,9 @@ const MAX_QUEUED_BYTES: usize = 512 << 10;
 /// The granularity with which memory is reserved for unread data. It is large, so that a bulk transfer rarely
 /// changes the reservation.
 const UNREAD_UNIT_BYTES: usize = 64 << 10;
+/// The amount of written data that counts as progress. A slow client needs minutes for a whole chunk, and the responses
+/// to a stalled client's pings must not count.
+const PROGRESS_UNIT_BYTES: usize = 4 << 10;
 /// The estimated memory of an HTTP request that is in progress.
 const REQUEST_BYTES: usize = 8 << 10;
 /// The estimated memory of one HTTP header, in addition to its name and value.
@@ -53,6 +56,8 @@ pub(crate) struct ConnectionMemoryMeter {
     open_requests: AtomicUsize,
     /// The number of requests that have ended, and of chunks that were written.
     progress: AtomicUsize,
+    /// The number of bytes that were written to the client.
+    written_bytes: AtomicUsize,
 }
 
 /// What a client's connection is doing.
@@ -109,6 +114,7 @@ impl ConnectionMemoryMeter {
             begun_requests: AtomicUsize::new(0),
             open_requests: AtomicUsize::new(0),
             progress: AtomicUsize::new(0),
+            written_bytes: AtomicUsize::new(0),
         })
     }
 
@@ -149,6 +155,7 @@ impl ConnectionMemoryMeter {
         } else if self.open_requests.load(Ordering::Relaxed) == 0 {
             ConnectionActivity::Idle { progress }
         } else if responses.queued_bytes.load(Ordering::Relaxed) > 0 {
+            let progress = progress + self.written_bytes.load(Ordering::Relaxed) / PROGRESS_UNIT_BYTES;
             ConnectionActivity::Writing { progress }
         } else {
             ConnectionActivity::Serving
@@ -387,6 +394,13 @@ impl<S> MeteredStream<S> {
         }
     }
 
+    fn record_written(&self, bytes: usize) -> usize {
+        if let ProxiedDataSource::Client = self.side {
+            self.meter.written_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        bytes
+    }
+
     fn check_write<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if result.is_ready() {
             self.blocked_write = None;
@@ -436,6 +450,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.check_write(cx, result)
+            .map_ok(|written| self.record_written(written))
     }
 
     fn poll_write_vectored(
@@ -445,6 +460,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
         self.check_write(cx, result)
+            .map_ok(|written| self.record_written(written))
     }
 
     fn is_write_vectored(&self) -> bool {

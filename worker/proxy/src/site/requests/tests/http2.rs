@@ -147,3 +147,39 @@ async fn client_that_grants_no_flow_control_window_releases_its_backend() {
     let _unread = response.await.expect("a response");
     application.wait_for_timeout().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_download_outlasts_a_drain() {
+    const BODY_BYTES: usize = 400 << 10;
+    const BYTES_PER_SECOND: usize = 1 << 10;
+
+    let fixture = Fixture::new(1, BackendProtocol::Http1).await;
+    let stream = fixture.connect(HttpVersion::Http2).await.0;
+    stream.set_nodelay(true).expect("a socket");
+    let handshake = h2::client::Builder::new()
+        .initial_window_size(4 << 10)
+        .handshake::<_, Bytes>(stream);
+    let (mut client, connection) = handshake.await.expect("a connection");
+    tokio::spawn(connection);
+    let (response, _) = client.send_request(request("GET"), true).expect("a stream");
+    let mut application = fixture.accept(0).await;
+    application.read_until("\n\n").await;
+    let text = format!(
+        "HTTP/1.1 200 OK\ncontent-length: {BODY_BYTES}\n\n{}",
+        "a".repeat(BODY_BYTES)
+    );
+    let download = async {
+        let mut body = response.await.expect("a response").into_body();
+        fixture.drain.cancel();
+        let mut received = 0;
+        while received < BODY_BYTES {
+            let bytes = next_data(&mut body).await.len();
+            received += bytes;
+            advance(Duration::from_secs((bytes / BYTES_PER_SECOND) as u64)).await;
+            body.flow_control()
+                .release_capacity(bytes)
+                .expect("received data");
+        }
+    };
+    tokio::join!(application.send(&text), download);
+}
