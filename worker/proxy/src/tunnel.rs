@@ -278,15 +278,11 @@ async fn connect(
     mesh.paths.doubt(at);
     let read_ahead = |stream: TcpStream| {
         mesh.paths.confirm(at);
-        ReadAheadStream::new(WatchedStream::new(stream, &permit), &permit)
+        metered_socket(stream, &permit)
     };
     let (mut stream, tunnel) =
         OutboundTunnel::dial(&mesh.identities, source_svid, server, at, read_ahead).await?;
     stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
-    let stream = RemotelyClosableStream {
-        stream: Box::new(stream),
-        permit: permit.clone(),
-    };
     let (window, windows) = window_sizes(&source_svid.workload.path);
     let mut builder = h2::client::Builder::new();
     if let MeshServer::Ingress(_) = server {
@@ -329,6 +325,19 @@ async fn connect(
     }
     .ready()
     .await
+}
+
+/// Ties a tunnel's socket to its permit. This happens below TLS, so that a part of a record counts as activity. When the
+/// limiter closes the permit, the connection fails, which resets all of its streams.
+fn metered_socket(
+    stream: TcpStream,
+    permit: &Arc<ConnectionPermit>,
+) -> ReadAheadStream<RemotelyClosableStream> {
+    let stream = RemotelyClosableStream {
+        stream: Box::new(WatchedStream::new(stream, permit)),
+        permit: permit.clone(),
+    };
+    ReadAheadStream::new(stream, permit)
 }
 
 /// Waits until `task` is no longer an endpoint and its node does not respond.
@@ -383,13 +392,7 @@ async fn serve_tunnel(
 ) -> io::Result<()> {
     let stream = threads::adopt(stream)?;
     set_keepalive(&stream)?;
-    let stream = WatchedStream::new(stream, &permit);
-    // When the limiter closes the permit, the connection fails, which resets all of its streams.
-    let stream = RemotelyClosableStream {
-        stream: Box::new(stream),
-        permit: permit.clone(),
-    };
-    let stream = ReadAheadStream::new(stream, &permit);
+    let stream = metered_socket(stream, &permit);
     let issuers = mesh.identities.issuers().ok_or(io::ErrorKind::NotConnected)?;
     let acceptor = TlsAcceptor::from(workload::server_config(&mesh.identities.tasks, &issuers));
     let mut stream = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
@@ -424,7 +427,7 @@ async fn serve_tunnel(
                 .max_concurrent_reset_streams(MAX_SITE_RESETS)
                 .max_pending_accept_reset_streams(MAX_SITE_RESETS);
             let tunnel = InboundSiteTunnel::accept(&mesh, &caller.path, &permit)?;
-            let silent = sites::wait_until_silent(permit.clone(), || ());
+            let silent = sites::wait_until_silent(permit.clone(), sites::LOST_CLIENT_INTERVALS, || ());
             (Either::Right(tunnel), pending().boxed(), silent.boxed())
         }
     };

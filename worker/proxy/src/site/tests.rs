@@ -25,6 +25,8 @@ const HOST: &str = "shop.test";
 /// The site of another stack, which no node runs.
 const OTHER_HOST: &str = "other.test";
 const DEADLINE: Duration = Duration::from_secs(40);
+/// The body of `/large`, which fills more than one TLS record.
+const LARGE_BODY: &[u8] = &[b'a'; 20 << 10];
 
 struct TestCluster {
     nodes: Vec<TestNode>,
@@ -44,7 +46,8 @@ impl TestCluster {
             listener,
             DEADLINE,
             |request: http::request::Parts| {
-                let mut response = text_response(http::StatusCode::OK, "");
+                let body = if request.uri == "/large" { LARGE_BODY } else { &[] };
+                let mut response = text_response(http::StatusCode::OK, body);
                 if let Some(client) = request.headers.get("x-forwarded-for") {
                     response.headers_mut().insert("client", client.clone());
                 }
@@ -114,8 +117,12 @@ impl TestCluster {
         stream
     }
 
-    /// Puts a link in front of a node's mesh listener. Once the token is canceled, the link passes nothing, not even a reset.
-    async fn add_link(&mut self, node: usize) -> CancellationToken {
+    /// Puts a link in front of a node's mesh listener. Once the token is canceled, `fault` takes over each connection's
+    /// near and far end.
+    async fn add_link<F>(&mut self, node: usize, fault: fn(TcpStream, TcpStream) -> F) -> CancellationToken
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
         let (listener, cut) = (
             TcpListener::bind("127.0.0.1:0").await.expect("a port"),
             CancellationToken::new(),
@@ -131,11 +138,30 @@ impl TestCluster {
                 tokio::spawn(async move {
                     cut.run_until_cancelled(tokio::io::copy_bidirectional(&mut near, &mut far))
                         .await;
-                    std::future::pending::<()>().await;
+                    fault(near, far).await;
                 });
             }
         });
         token
+    }
+}
+
+/// Passes nothing, not even a reset.
+async fn lose_power(_near: TcpStream, _far: TcpStream) {
+    std::future::pending().await
+}
+
+/// Passes about 3 KiB/s from the far end.
+async fn slow_down(mut near: TcpStream, mut far: TcpStream) {
+    let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());
+    let trickle = async {
+        while let Ok(1..) = tokio::io::copy(&mut (&mut from_far).take(300), &mut to_near).await {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::select! {
+        () = trickle => {}
+        _ = tokio::io::copy(&mut from_near, &mut to_far) => {}
     }
 }
 
@@ -274,7 +300,7 @@ async fn replaced_proxy_drains_forwarded_connections_at_either_end() {
 #[tokio::test]
 async fn silent_node_is_bypassed_and_its_connections_are_reset() {
     let mut cluster = TestCluster::start(&[], large_budget).await;
-    let power = cluster.add_link(1).await;
+    let power = cluster.add_link(1, lose_power).await;
     cluster.place(&[1]).await;
     let mut open = cluster.connect(0).await;
     cluster.place(&[1, 2]).await;
@@ -286,6 +312,23 @@ async fn silent_node_is_bypassed_and_its_connections_are_reset() {
         stream.expect("a handshake with the other node");
     }
     assert_eq!(read_error(&mut open).await, io::ErrorKind::ConnectionReset);
+}
+
+#[tokio::test]
+async fn download_over_a_slow_link_between_nodes_keeps_its_tunnel() {
+    let mut cluster = TestCluster::start(&[], large_budget).await;
+    let speed = cluster.add_link(1, slow_down).await;
+    cluster.place(&[1]).await;
+    let mut open = cluster.connect(0).await;
+    speed.cancel();
+    open.write_all(b"GET /large HTTP/1.1\r\nhost: shop.test\r\n\r\n")
+        .await
+        .expect("a request");
+    let mut response = Vec::new();
+    while !response.ends_with(LARGE_BODY) {
+        assert_ne!(open.read_buf(&mut response).await.expect("more data"), 0);
+    }
+    get(&mut open).await;
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Site tunnels, which connect the ingress identities of two nodes. Each stack has its own, so that it cannot use up the
 //! streams or the buffers of another. A [`SiteRequest`] says what a stream carries.
 //!
-//! Unlike other tunnels, these fail within seconds when the peer falls silent, because the clients can reconnect through
+//! Unlike other tunnels, these fail within seconds when the server falls silent, because the clients can reconnect through
 //! another node.
 
 use super::receiver::{StreamReceiver, buffer_during};
@@ -49,8 +49,11 @@ const TASK_HEADER: &str = "task";
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of silent intervals after which other nodes are preferred.
 const DOUBTFUL_INTERVALS: u32 = 3;
-/// The number of silent intervals after which the tunnel fails.
-const LOST_INTERVALS: u32 = 7;
+/// The number of silent intervals after which the client closes the tunnel.
+const LOST_SERVER_INTERVALS: u32 = 7;
+/// The number of silent intervals after which the server closes it. The client pings again only after a response, which
+/// can queue behind downloads on a slow link. No failover waits for this limit.
+pub(super) const LOST_CLIENT_INTERVALS: u32 = 60;
 /// Maximum time a stream waits for its permission, of which the caller may have learned before this node.
 const GRANT_TIMEOUT: Duration = Duration::from_millis(750);
 /// Time for which a stream to a task outlives its permission, so that an upload or a WebSocket survives a move of replicas.
@@ -186,11 +189,11 @@ impl ServiceMesh {
     }
 }
 
-/// Waits until a tunnel has received nothing for [`LOST_INTERVALS`], and calls `doubt` on the way. It counts intervals
+/// Waits until a tunnel has received nothing for `intervals`, and calls `doubt` on the way. It counts intervals
 /// instead of time, so that a stall of this process does not count against the peer.
-pub(super) async fn wait_until_silent(tunnel: Arc<ConnectionPermit>, doubt: impl Fn()) {
+pub(super) async fn wait_until_silent(tunnel: Arc<ConnectionPermit>, intervals: u32, doubt: impl Fn()) {
     let mut silent_intervals = 0;
-    while silent_intervals < LOST_INTERVALS {
+    while silent_intervals < intervals {
         sleep(PING_INTERVAL).await;
         silent_intervals = if tunnel.take_activity() {
             0
@@ -218,7 +221,7 @@ pub(super) async fn ping_until_silent(
     };
     tokio::select! {
         () = pinging => {}
-        () = wait_until_silent(tunnel, || paths.avoid(at)) => {}
+        () = wait_until_silent(tunnel, LOST_SERVER_INTERVALS, || paths.avoid(at)) => {}
     }
 }
 
