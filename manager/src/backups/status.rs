@@ -6,8 +6,9 @@ use bulkhead_proto::wire::{BackupCheckpoint, BackupStatus};
 use super::{HOUR_MS, Job, MINUTE_MS};
 use crate::wall_clock::is_ahead;
 
-/// The delays before the retries of a failed run. The job then waits for its schedule.
-const RETRY_DELAYS_MS: [i64; 3] = [MINUTE_MS / 2, 2 * MINUTE_MS, 8 * MINUTE_MS];
+/// The delays before the retries of a failed run. The job then waits for its schedule. The last one outlasts the lock that
+/// a crashed restic leaves in the repository.
+const RETRY_DELAYS_MS: [i64; 4] = [MINUTE_MS / 2, 2 * MINUTE_MS, 8 * MINUTE_MS, 30 * MINUTE_MS];
 /// Time after its scheduled start within which a run should succeed.
 const LATE_AFTER_MS: i64 = HOUR_MS;
 /// Maximum number of checkpoints within `keep`. A snapshot stays for up to one of their intervals longer.

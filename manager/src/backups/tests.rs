@@ -315,17 +315,17 @@ fn scheduled_pruning_waits_while_its_deployment_can_still_fail() {
 }
 
 #[test]
-fn failed_run_is_retried_three_times_and_then_waits_for_the_schedule() {
+fn failed_run_is_retried_until_a_stale_lock_has_expired_and_then_waits_for_the_schedule() {
     let mut cluster = Fixture::new();
     cluster.wait(HOUR_MS);
-    for _ in 0..4 {
+    for minutes in [1, 2, 8, 30, 18] {
         cluster.end(TaskState::Failed);
         assert!(cluster.running().is_empty());
-        cluster.wait(10 * MINUTE_MS);
+        cluster.wait(minutes * MINUTE_MS);
     }
     assert!(cluster.running().is_empty());
-    assert_eq!(cluster.status().failures, 4);
-    cluster.wait(20 * MINUTE_MS);
+    assert_eq!(cluster.status().failures, 5);
+    cluster.wait(MINUTE_MS);
     cluster.end(TaskState::Complete);
     assert_eq!(
         (cluster.status().failures, cluster.status().succeeded_at),

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor};
@@ -139,6 +140,41 @@ fn restic(cluster: &TestCluster, line: &str) -> String {
         .args(["--no-cache", "--repo", "repositories/db"])
         .args(line.split(' '));
     CommandOutput::run(&mut command, b"").success()
+}
+
+/// Leaves the exclusive lock of a prune that has crashed `minutes` ago. Returns the path of its file.
+fn leave_lock(cluster: &TestCluster, minutes: u32) -> PathBuf {
+    let locks = cluster.directory().join("repositories/db/locks");
+    let mut command = Command::new("bash");
+    command.args(["-c", include_str!("restic-lock.sh"), "restic-lock"]);
+    command.arg(minutes.to_string()).current_dir(&locks);
+    let key = restic(cluster, "--no-lock cat masterkey");
+    locks.join(CommandOutput::run(&mut command, key.as_bytes()).success().trim())
+}
+
+#[test]
+#[ignore = "the suite `volumes` runs it"]
+fn lock_of_a_crashed_job_blocks_only_writers_and_only_until_it_expires() {
+    if !has_requirements() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    let server = RestServer::start(&cluster);
+    cluster.pack("web:1");
+    append(&cluster, &server.backup_key(&distant_schedule()), "apple");
+    let run = |action| cluster.run(&format!("backup {action} --volume shop_data --wait-timeout 5m"));
+    run("create").success();
+    for action in ["create", "prune"] {
+        let expired = leave_lock(&cluster, 31);
+        run(action).success();
+        assert!(!expired.exists(), "{action}");
+    }
+    let recent = leave_lock(&cluster, 10);
+    run("verify").success();
+    run("create")
+        .assert_error(4, "BH-E0105")
+        .assert_contains("expires after 30 minutes");
+    assert!(recent.exists());
 }
 
 #[test]

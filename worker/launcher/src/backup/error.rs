@@ -8,10 +8,11 @@ const MISSING_TEXTS: [&str; 3] = [
     "specified key does not exist",
     "specified bucket does not exist",
 ];
+const LOST_LOCK_TEXT: &str = "unable to refresh lock";
 const CHECK_CREDENTIALS: &str = "check the credentials in the job's secret, and their permissions";
 const CHECK_ADDRESS: &str = "check the repository's address, and that this node can reach it";
 /// Lowercase parts of restic's errors, and what to do about them.
-const HINTS: [(&str, &str); 10] = [
+const HINTS: [(&str, &str); 11] = [
     (
         "wrong password",
         "set RESTIC_PASSWORD in the job's secret to the password with which the repository was created",
@@ -34,6 +35,10 @@ const HINTS: [(&str, &str); 10] = [
     ("unauthorized", CHECK_CREDENTIALS),
     ("forbidden", CHECK_CREDENTIALS),
     ("dial tcp", CHECK_ADDRESS),
+    (
+        LOST_LOCK_TEXT,
+        "the job's credentials must be able to create and delete files under locks/",
+    ),
 ];
 
 /// The reason why an action has failed.
@@ -95,6 +100,8 @@ impl BackupError {
             "snapshots" | "stats" if line.contains("no matching ID") => Some(Self::UnknownSnapshot),
             // An older snapshot would pass for the latest.
             "snapshots" | "stats" if is_skipped => Some(Self::UnreadableSnapshot(line.to_owned())),
+            // restic 0.14 would outlive its lock, and a prune could then delete the data of a running backup.
+            _ if line.starts_with(LOST_LOCK_TEXT) => Some(Self::Restic(line.to_owned())),
             _ => None,
         }
     }
@@ -158,8 +165,9 @@ mod tests {
     }
 
     #[test]
-    fn skipped_file_or_snapshot_ends_a_command_but_a_retry_does_not() {
+    fn lost_lock_or_skipped_data_ends_a_command_but_a_retry_does_not() {
         for (command, line, ends) in [
+            ("prune", "unable to refresh lock: client.Do: EOF", true),
             (
                 "backup",
                 r#"{"message_type":"error","error":{"Op":"read","Path":"/data/a","Err":5}}"#,
