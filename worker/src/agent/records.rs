@@ -21,6 +21,8 @@ use std::{fs, io};
 /// named after task IDs.
 const SEEN_FILE: &str = "seen";
 const DATABASE_DIRECTORY: &str = "statuses";
+/// The name that sled gives to its log.
+const DATABASE_FILE: &str = "db";
 /// Size of the database's cache. A node's records take a few kilobytes.
 const CACHE_BYTES: u64 = 1 << 20;
 const OPEN_ATTEMPTS: usize = 100;
@@ -33,6 +35,8 @@ pub struct TaskRecords {
     /// task, named by the task's ID.
     directory: PathBuf,
     statuses: sled::Db,
+    /// The file of `statuses`, through which the disk is tested before the database is closed.
+    database_file: fs::File,
     /// The highest cluster epoch and commit index received from a manager.
     pub(crate) seen: EpochAndCommitIndex,
 }
@@ -43,8 +47,10 @@ impl TaskRecords {
     pub fn open(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
         let seen = fs::read(directory.join(SEEN_FILE)).unwrap_or_default();
+        let database = directory.join(DATABASE_DIRECTORY);
         Ok(TaskRecords {
-            statuses: open_database(&directory.join(DATABASE_DIRECTORY))?,
+            statuses: open_database(&database)?,
+            database_file: fs::File::open(database.join(DATABASE_FILE))?,
             directory: directory.to_owned(),
             seen: serde_json::from_slice(&seen).unwrap_or_default(),
         })
@@ -128,6 +134,15 @@ impl TaskRecords {
     }
 }
 
+impl Drop for TaskRecords {
+    fn drop(&mut self) {
+        // sled 0.34 panics if its last handle cannot sync the file, which would hide the error that stops the worker.
+        if self.statuses.flush().is_err() || self.database_file.sync_all().is_err() {
+            std::mem::forget(self.statuses.clone());
+        }
+    }
+}
+
 #[expect(
     clippy::disallowed_methods,
     reason = "it waits for sled's threads, which no simulation controls"
@@ -195,6 +210,16 @@ mod tests {
         fs::remove_dir_all(directory.path().join(DATABASE_DIRECTORY)).expect("removed");
         let records = TaskRecords::open(directory.path()).expect("open again");
         assert_eq!(records.tasks().expect("tasks")[&task].state(), State::Starting);
+    }
+
+    #[test]
+    fn database_is_not_closed_on_a_disk_that_cannot_sync() {
+        let directory = tempfile::tempdir().expect("directory");
+        let mut records = TaskRecords::open(directory.path()).expect("open");
+        let without_sync = fs::File::open("/dev/null").expect("a device");
+        let file = std::mem::replace(&mut records.database_file, without_sync);
+        drop(records);
+        file.try_lock().expect_err("sled still holds its lock");
     }
 
     #[test]
