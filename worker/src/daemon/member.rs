@@ -56,6 +56,8 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a connection to a manager after which the worker restarts terminated tasks itself. A failover
 /// to another manager takes less time.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+/// Maximum time that a failing worker waits for its components, which a hung disk can block.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Capacity of the channels between the session and the agent.
 const CHANNEL_CAPACITY: usize = 16;
 
@@ -133,7 +135,7 @@ pub(crate) async fn run(
             biased;
             Some(ended) = components.join_next() => {
                 ended.map_err(|panic| WorkerError::ComponentExited(Some(panic)))??;
-                return Err(WorkerError::ComponentExited(None));
+                return Err(stop_and_find_cause(components).await);
             }
             () = clones::wait_for_rejection(member.verdict.subscribe()) => {
                 let node = &member.node;
@@ -392,6 +394,22 @@ async fn spawn_components(
     Ok(components)
 }
 
+/// Stops the other components after one has returned without an error, and returns the cause. An agent that fails closes
+/// its channels before it ends, so a component that uses them can end first.
+async fn stop_and_find_cause(mut components: JoinSet<Result<(), AgentError>>) -> WorkerError {
+    // An async task that is already returning keeps its result.
+    components.abort_all();
+    let find = async {
+        loop {
+            if let Ok(Err(error)) = components.join_next().await? {
+                return Some(error);
+            }
+        }
+    };
+    let cause = timeout(STOP_TIMEOUT, find).await.ok().flatten();
+    cause.map_or(WorkerError::ComponentExited(None), WorkerError::Agent)
+}
+
 /// Tells the agent each time that the worker has had no session for [`UNREACHABLE_AFTER`].
 async fn report_outages(member: Arc<JoinedWorker>, agent: mpsc::Sender<AgentMessage>) {
     let mut connected = member.connected.subscribe();
@@ -503,5 +521,32 @@ async fn ensure_no_running_tasks(member: &JoinedWorker) -> Result<(), Status> {
                 "move them with `bulkhead node drain {name}`, or stop them with `bulkhead cluster leave --force`"
             ),
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn agents_error_is_reported_although_it_ends_last() {
+        let (to_session, mut outputs) = mpsc::channel::<()>(1);
+        let (running, stopped) = std::sync::mpsc::channel::<()>();
+        let mut components = JoinSet::new();
+        components.spawn(async move {
+            let _running = running;
+            std::future::pending().await
+        });
+        components.spawn(async move {
+            drop(to_session);
+            stopped.recv().expect_err("the other component is stopped");
+            Err(AgentError::Disk(std::io::ErrorKind::ReadOnlyFilesystem.into()))
+        });
+        outputs.recv().await;
+        let cause = stop_and_find_cause(components).await;
+        assert!(
+            matches!(cause, WorkerError::Agent(AgentError::Disk(_))),
+            "{cause}"
+        );
     }
 }
