@@ -178,6 +178,38 @@ fn lock_of_a_crashed_job_blocks_only_writers_and_only_until_it_expires() {
 }
 
 #[test]
+#[ignore = "the suite `volumes` runs it"]
+fn backup_and_prune_fail_while_the_repository_lacks_their_data() {
+    if !has_requirements() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    let server = RestServer::start(&cluster);
+    cluster.pack("web:1");
+    append(&cluster, &server.backup_key(&distant_schedule()), "apple");
+    let run = |action| cluster.run(&format!("backup {action} --volume shop_data --wait-timeout 5m"));
+    run("create").success();
+    let index = restic(&cluster, "-q list index");
+    let index: serde_json::Value =
+        serde_json::from_str(&restic(&cluster, &format!("-q cat index {}", index.trim()))).expect("an index");
+    let packs = index["packs"].as_array().expect("a list of packs");
+    for pack in packs.iter().filter(|pack| pack["blobs"][0]["type"] == "data") {
+        let id = text(pack, "id");
+        let path = format!("repositories/db/data/{}/{id}", &id[..2]);
+        fs::remove_file(cluster.directory().join(path)).expect("the pack exists");
+    }
+    for action in ["create", "prune"] {
+        run(action)
+            .assert_error(4, "BH-E0105")
+            .assert_contains("has lost data");
+    }
+    restic(&cluster, "rebuild-index");
+    for action in ["create", "verify", "prune"] {
+        run(action).success();
+    }
+}
+
+#[test]
 fn volume_is_backed_up_verified_and_restored_and_stock_restic_reads_it() {
     if !has_requirements() {
         return;

@@ -158,10 +158,12 @@ impl Repository {
         let output = self.restic.run_locked(&arguments, input)?;
         let summary: BackupSummary = serde_json::from_str(output.lines().next_back().unwrap_or_default())?;
         // The backup has succeeded only if a restore would accept its snapshot.
+        let snapshot = self.find(&summary.snapshot_id)?;
+        self.check_data(&snapshot)?;
         Ok(SnapshotSummary {
             size_bytes: summary.total_bytes_processed,
             added_bytes: summary.data_added,
-            ..self.find(&summary.snapshot_id)?
+            ..snapshot
         })
     }
 
@@ -218,14 +220,11 @@ impl Repository {
         if all.is_empty() {
             return Ok(());
         }
-        let expired = snapshots::expired(
-            &all,
-            &self.find_latest(&all)?,
-            keep_ms,
-            before_ms,
-            clock::wall_ms(),
-            |snapshot| self.is_complete(snapshot),
-        )?;
+        let latest = self.find_latest(&all)?;
+        self.check_data(&latest)?;
+        let expired = snapshots::expired(&all, &latest, keep_ms, before_ms, clock::wall_ms(), |snapshot| {
+            self.is_complete(snapshot)
+        })?;
         for ids in expired.chunks(MAX_IDS_PER_COMMAND) {
             self.restic.run_locked(&[&["forget"][..], ids].concat(), None)?;
             // restic 0.18 exits with 0 if the server denies a removal.
@@ -262,6 +261,15 @@ impl Repository {
 
     fn find_latest(&self, all: &[SnapshotSummary]) -> Result<SnapshotSummary, BackupError> {
         snapshots::latest(all, clock::wall_ms(), |snapshot| self.is_complete(snapshot))
+    }
+
+    /// Checks that the index has every blob of a snapshot, and the server every pack of the index. It downloads no file content.
+    fn check_data(&self, snapshot: &SnapshotSummary) -> Result<(), BackupError> {
+        self.restic.check_packs()?;
+        let id = snapshot.id.as_str();
+        self.restic
+            .run(&["stats", "--no-lock", "--mode", "raw-data", id])
+            .map(drop)
     }
 
     /// Returns whether a snapshot has all entries of its source. restic leaves out the files that it cannot read.

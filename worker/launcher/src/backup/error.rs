@@ -8,11 +8,21 @@ const MISSING_TEXTS: [&str; 3] = [
     "specified key does not exist",
     "specified bucket does not exist",
 ];
+/// What `restic check` says about intact packs, such as those of an interrupted backup or prune.
+const HARMLESS_PACK_TEXTS: [&str; 3] = [
+    "not referenced in any index",
+    "contained in several indexes",
+    "contains a mix of tree and data blobs",
+];
 const LOST_LOCK_TEXT: &str = "unable to refresh lock";
 const CHECK_CREDENTIALS: &str = "check the credentials in the job's secret, and their permissions";
 const CHECK_ADDRESS: &str = "check the repository's address, and that this node can reach it";
 /// Lowercase parts of restic's errors, and what to do about them.
-const HINTS: [(&str, &str); 11] = [
+const HINTS: [(&str, &str); 12] = [
+    (
+        "index is not complete",
+        "an older snapshot has lost data; remove it with `restic forget`, or wait until it expires",
+    ),
     (
         "wrong password",
         "set RESTIC_PASSWORD in the job's secret to the password with which the repository was created",
@@ -63,6 +73,11 @@ pub(super) enum BackupError {
          cluster down, and choose with --snapshot"
     )]
     TwoHistories(String, String),
+    #[error(
+        "the repository has lost data, or its server has failed to list it ({0}); unless the job's log shows the latter, run \
+         `restic rebuild-index` and back up again"
+    )]
+    LostData(String),
     #[error("could not read the volume: {0}")]
     UnreadableSource(String),
     #[error(
@@ -100,6 +115,13 @@ impl BackupError {
             "snapshots" | "stats" if line.contains("no matching ID") => Some(Self::UnknownSnapshot),
             // An older snapshot would pass for the latest.
             "snapshots" | "stats" if is_skipped => Some(Self::UnreadableSnapshot(line.to_owned())),
+            "check"
+                if line.starts_with("pack ")
+                    && !HARMLESS_PACK_TEXTS.iter().any(|text| line.contains(text)) =>
+            {
+                Some(Self::LostData(line.to_owned()))
+            }
+            "stats" if line.starts_with("blob ") => Some(Self::LostData(line.to_owned())),
             // restic 0.14 would outlive its lock, and a prune could then delete the data of a running backup.
             _ if line.starts_with(LOST_LOCK_TEXT) => Some(Self::Restic(line.to_owned())),
             _ => None,
@@ -167,6 +189,19 @@ mod tests {
     #[test]
     fn lost_lock_or_skipped_data_ends_a_command_but_a_retry_does_not() {
         for (command, line, ends) in [
+            ("check", "pack 16280c9b: does not exist", true),
+            (
+                "check",
+                "pack 16280c9b: unexpected file size: got 10, expected 747475",
+                true,
+            ),
+            ("check", "pack 16280c9b: not referenced in any index", false),
+            (
+                "check",
+                "pack 16280c9b contained in several indexes: {4e1c2b7a 9f03d5c1}",
+                false,
+            ),
+            ("stats", "blob <data/7b12c166> not found", true),
             ("prune", "unable to refresh lock: client.Do: EOF", true),
             (
                 "backup",

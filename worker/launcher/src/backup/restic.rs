@@ -33,6 +33,8 @@ const MAX_LINE_BYTES: u64 = 16 << 10;
 const KEPT_LINE_BYTES: usize = 512;
 /// The number of lines at the end of stderr that are searched for the cause of a failure.
 const KEPT_LINES: usize = 64;
+/// What `restic check` prints once it has compared the index with the pack files.
+const PACKS_CHECKED_LINE: &str = "check snapshots, trees and blobs";
 
 /// restic, with the credentials for one repository.
 pub(super) struct Restic {
@@ -101,6 +103,25 @@ impl Restic {
     /// latter by the host name, which no other task may have.
     pub(super) fn remove_stale_locks(&self) -> Result<(), BackupError> {
         self.run(&["unlock"]).map(drop)
+    }
+
+    /// Checks that the server has every pack file that the index lists. A backup never uploads the content of those again.
+    ///
+    /// This is the first part of `restic check`. The rest would load the trees of all snapshots into the task's memory.
+    pub(super) fn check_packs(&self) -> Result<(), BackupError> {
+        // A single pipe keeps the errors ahead of the line that ends this part.
+        let (output, writer) = io::pipe()?;
+        let mut child = self
+            .prepare(&["check", "--no-lock", "--with-cache", "--quiet=false"])
+            .stdout(writer.try_clone()?)
+            .stderr(writer)
+            .spawn()?;
+        let (sender, events) = sync_channel(KEPT_LINES);
+        thread::spawn(move || forward_errors(output, Writes::Allowed, &sender));
+        let watched = self.watch("check", &mut child, &events);
+        child.kill()?;
+        child.wait()?;
+        watched
     }
 
     /// Runs a command that takes no lock, and passes its stdout to `read`.
@@ -214,6 +235,9 @@ impl Restic {
         let (mut progress_bytes, mut progress_at) = (0, clock::monotonic());
         loop {
             match events.recv_timeout(POLL_INTERVAL) {
+                Ok(ProcessEvent::ErrorLine(line)) if name == "check" && line == PACKS_CHECKED_LINE => {
+                    return Ok(());
+                }
                 Ok(ProcessEvent::ErrorLine(line)) => {
                     eprintln!("{line}");
                     if let Some(error) = BackupError::of_warning(name, &line) {
