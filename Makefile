@@ -65,11 +65,12 @@ else
 	exit "$$status"
 endif
 
-# Records the API, the data directories and a backup of a new release. See "Releases" in CONTRIBUTING.md. It needs root.
+# Records the API, the commands, the data directories and a backup of a new release. See "Releases" in CONTRIBUTING.md. It needs root.
 golden: setup
 	@bash tools/scripts/setup.sh networks
 	cargo build --locked --workspace --bins --test e2e
 	UPDATE_GOLDEN=1 cargo test --locked -p bulkhead-proto --lib compatibility::
+	UPDATE_GOLDEN=1 cargo test --locked -p bulkhead-cli --lib every_released_command
 	CI=true cargo test --locked --workspace --test e2e -- --ignored hosts::golden::record_release
 
 # Runs the demo on a real cluster; KEEP=1 leaves the cluster running. It builds only the binaries that the demo needs,

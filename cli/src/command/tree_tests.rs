@@ -8,6 +8,7 @@ use clap::{Command, CommandFactory as _, Parser as _};
 use super::{CommandLine, complete, help, manual, run};
 use crate::error::Code;
 
+const RELEASED_COMMANDS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/commands.txt");
 /// The hidden commands that scripts and units use, and that the documentation may therefore name.
 const PLUMBING: [&str; 3] = ["health", "man", "dev unit"];
 /// The files that may name old spellings: the history, and the tests, some of which drive release 0.1.0.
@@ -29,14 +30,47 @@ fn tree() -> Command {
     root
 }
 
+fn accepted_arguments(command: &Command) -> Vec<String> {
+    let mut accepted = Vec::new();
+    for argument in command.get_arguments() {
+        let value = if argument.get_action().takes_values() {
+            "="
+        } else {
+            ""
+        };
+        let longs = argument
+            .get_long()
+            .into_iter()
+            .chain(argument.get_all_aliases().unwrap_or_default());
+        accepted.extend(longs.map(|long| format!("--{long}{value}")));
+        accepted.extend(argument.get_short().map(|short| format!("-{short}{value}")));
+        accepted.extend(argument.is_positional().then(|| "ARG".to_owned()));
+    }
+    accepted
+}
+
+/// Returns the lines of [`RELEASED_COMMANDS`] for a command and its subcommands.
+fn describe(path: &str, command: &Command) -> Vec<String> {
+    let mut lines = vec![
+        [vec![format!("{path}:")], accepted_arguments(command)]
+            .concat()
+            .join(" "),
+    ];
+    for subcommand in command.get_subcommands() {
+        for name in subcommand.get_all_aliases().chain([subcommand.get_name()]) {
+            lines.extend(describe(&format!("{path} {name}"), subcommand));
+        }
+    }
+    lines
+}
+
 #[test]
-fn every_command_and_flag_of_release_0_1_0_is_still_accepted() {
+fn every_released_command_and_flag_is_still_accepted() {
     let root = tree();
+    let released = fs::read_to_string(RELEASED_COMMANDS).expect("the golden file exists");
+    let (header, lines) = released.split_once('\n').expect("a header");
     let mut missing = Vec::new();
-    for line in include_str!("../../tests/golden/commands-0.1.0.txt")
-        .lines()
-        .skip(1)
-    {
+    for line in lines.lines() {
         let (path, arguments) = line.split_once(':').expect("a command and its arguments");
         let mut words = path.split(' ').skip(1);
         let Some(command) = words.try_fold(&root, |command, word| command.find_subcommand(word)) else {
@@ -46,21 +80,7 @@ fn every_command_and_flag_of_release_0_1_0_is_still_accepted() {
         if path == "bulkhead chaos run" {
             continue; // it forwards its arguments, and the tests of `bulkhead-chaos` check them
         }
-        let mut accepted = Vec::new();
-        for argument in command.get_arguments() {
-            let value = if argument.get_action().takes_values() {
-                "="
-            } else {
-                ""
-            };
-            let longs = argument
-                .get_long()
-                .into_iter()
-                .chain(argument.get_all_aliases().unwrap_or_default());
-            accepted.extend(longs.map(|long| format!("--{long}{value}")));
-            accepted.extend(argument.get_short().map(|short| format!("-{short}{value}")));
-            accepted.extend(argument.is_positional().then(|| "ARG".to_owned()));
-        }
+        let mut accepted = accepted_arguments(command);
         for argument in arguments.split_whitespace() {
             match accepted.iter().position(|known| known == argument) {
                 Some(at) => drop(accepted.swap_remove(at)),
@@ -69,6 +89,11 @@ fn every_command_and_flag_of_release_0_1_0_is_still_accepted() {
         }
     }
     assert_eq!(missing, [""; 0]);
+    // The update comes after the check, so that it cannot remove a released flag.
+    if std::env::var_os("UPDATE_GOLDEN").is_some_and(|value| value == "1") {
+        let lines = describe("bulkhead", &root).join("\n");
+        fs::write(RELEASED_COMMANDS, format!("{header}\n{lines}\n")).expect("the golden file is writable");
+    }
 }
 
 #[test]
