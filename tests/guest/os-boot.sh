@@ -44,6 +44,7 @@ console_has() { grep -a -- "$1" "$guest/console.log"; }
 console_count() { grep -ac -- "$1" "$guest/console.log"; }
 is_ready() { prints ready bulkhead node ls --filter "name=$1" --format '{{.State}}'; }
 in_task() { bulkhead exec -T box -- /bin/busybox sh -c "$1"; }
+count_stopped_tasks() { bulkhead service ps box | grep -c 'stopped by its host'; }
 node_log_has() { bulkhead node logs "$1" | grep -- "$2"; }
 agent_responds() { curl --silent --show-error --max-time 30 "http://$1:8000/" | grep 'hello from agent'; }
 was_renewed() { [ "$(grep -c "DHCPACK.* $WORKER_ADDRESS " "$work/servers/dnsmasq.log")" -ge 2 ]; }
@@ -104,7 +105,7 @@ check "the onboot step runs again, and finds its file" console_has 'count-boots.
 check "the volume survives the reboot" prints kept in_task 'read -r line </data/file && echo $line'
 monitor system_powerdown
 check "the power button powers off the worker" has_stopped
-check "the launcher stops the tasks before the reboot and the power-off" prints 2 console_count 'stopping all tasks tasks=1'
+check "the launcher stops the tasks before the reboot and the power-off" prints 2 count_stopped_tasks
 check "the data disk is clean" is_clean
 
 # The manager has fw_cfg, a static address, and a data disk with a serial number next to another blank disk.
