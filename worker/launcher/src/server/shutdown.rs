@@ -95,15 +95,17 @@ impl LauncherServer {
                 self.stop_worker()
             }
             LauncherPhase::StoppingWorker { deadline } if now >= deadline => self.finish_shutdown(),
-            LauncherPhase::DetachingCopies { deadline }
-                if now >= deadline || self.replicas.jobs.is_empty() =>
-            {
+            LauncherPhase::DetachingCopies { deadline } if now >= deadline || self.replicas.is_empty() => {
                 LauncherPhase::Done
+            }
+            LauncherPhase::DetachingCopies { .. } => {
+                // A copy can be detached only after its current change, such as the demotion that the shutdown has caused.
+                self.detach_replicas(false);
+                phase
             }
             LauncherPhase::Serving
             | LauncherPhase::Reporting { .. }
             | LauncherPhase::StoppingWorker { .. }
-            | LauncherPhase::DetachingCopies { .. }
             | LauncherPhase::Done => phase,
         }
     }
@@ -119,13 +121,12 @@ impl LauncherServer {
     }
 
     fn finish_shutdown(&mut self) -> LauncherPhase {
-        if self.replicas.shutdown_deadline.is_none() || self.replicas.is_empty() {
+        if self.replicas.shutdown_deadline.is_none() {
             return LauncherPhase::Done;
         }
-        self.detach_replicas(false);
-        LauncherPhase::DetachingCopies {
+        self.advance(LauncherPhase::DetachingCopies {
             deadline: clock::monotonic() + DETACH_TIMEOUT,
-        }
+        })
     }
 
     fn stop_worker(&mut self) -> LauncherPhase {
