@@ -77,6 +77,8 @@ pub struct ManagerConnection {
     pub channel: Channel,
     /// The time in the manager's last heartbeat, in milliseconds since 1970, or 0 before the first one.
     pub(crate) manager_now_ms: Arc<AtomicI64>,
+    /// Whether this session has told the managers that the host is shutting down.
+    pub(crate) announced_shutdown: bool,
 }
 
 impl ManagerConnection {
@@ -454,6 +456,7 @@ impl ManagerSession {
         let manager_now_ms = Arc::new(AtomicI64::new(0));
         self.connected.send_replace(Some(ManagerConnection {
             manager_now_ms: manager_now_ms.clone(),
+            announced_shutdown: stream.announced_shutdown,
             manager: manager.to_owned(),
             channel: channel.clone(),
         }));

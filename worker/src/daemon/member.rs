@@ -465,7 +465,8 @@ async fn report_first_session(member: Arc<JoinedWorker>, steps: ProgressSender) 
 /// node to reconnect.
 pub(super) async fn announce_restart(member: &JoinedWorker) {
     let connection = member.connected.borrow().clone();
-    let Some(connection) = connection else {
+    // A host that shuts down leaves no task running, and the wait would delay the failover of its volumes.
+    let Some(connection) = connection.filter(|connection| !connection.announced_shutdown) else {
         return;
     };
     let mut client = DispatcherClient::new(connection.channel);

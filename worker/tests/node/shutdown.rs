@@ -17,6 +17,8 @@ async fn worker_reports_its_shutdown_to_the_manager_before_the_host_powers_off()
     session.wait_for_state(&TASK, wire::TaskState::Shutdown).await;
     assert!(node.launcher.wait().unwrap().success());
     assert!(forget(&node.data()));
+    let restarts = *manager.shared.restarts.lock().unwrap();
+    assert_eq!(restarts, 0, "an announced restart triples the node timeout");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

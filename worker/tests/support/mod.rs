@@ -269,6 +269,8 @@ pub struct FakeManagerState {
     pub offsets: Mutex<Vec<u64>>,
     /// If not 0, the fake manager aborts the next blob download after this many bytes.
     pub break_after: Mutex<usize>,
+    /// The number of restarts that workers have announced.
+    pub restarts: Mutex<usize>,
     /// The response to a request for the list of managers. If it is `None`, the fake manager denies the request.
     listed: Mutex<Option<wire::ManagerAddress>>,
     pub join_token: JoinTokenSecret,
@@ -293,6 +295,7 @@ impl FakeManager {
             blobs: Mutex::default(),
             offsets: Mutex::default(),
             break_after: Mutex::default(),
+            restarts: Mutex::default(),
             listed: Mutex::default(),
             join_token: JoinTokenSecret::new(random::<JOIN_TOKEN_SECRET_BYTES>().into()),
             sessions: sessions_to,
@@ -491,6 +494,7 @@ impl Dispatcher for FakeManagerState {
         request: Request<wire::AnnounceRestartRequest>,
     ) -> Result<Response<wire::AnnounceRestartResponse>, Status> {
         caller(&request)?;
+        *self.restarts.lock().unwrap() += 1;
         Ok(Response::new(wire::AnnounceRestartResponse {}))
     }
 
