@@ -12,7 +12,10 @@ hide_directory() {
 }
 
 set_up_libvirt() {
-    local directory
+    local directory lock
+    # Two scripts would give their guests the same user IDs, and userdel fails while any process of the host has the ID.
+    exec {lock}</etc/libvirt
+    flock --verbose "$lock"
     mkdir "$work/host"
     cp -a /etc "$work/host/etc"
     mount --bind "$work/host/etc" /etc
