@@ -1,5 +1,5 @@
 //! The launcher's clocks and blocking waits. Deadlines use the monotonic clock; wall time is used only for
-//! timestamps in records and logs.
+//! timestamps in records and logs, and to notice that the machine was paused.
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;

@@ -60,6 +60,36 @@ enum ProcessEvent {
     InputCut(io::Error, ChildStdin),
 }
 
+/// How much restic had transferred at one time.
+#[derive(Clone, Copy)]
+struct Progress {
+    bytes: u64,
+    monotonic: Duration,
+    wall: Duration,
+}
+
+impl Progress {
+    fn now(bytes: u64) -> Self {
+        Self {
+            bytes,
+            monotonic: clock::monotonic(),
+            wall: clock::wall(),
+        }
+    }
+
+    /// Records a measurement, and returns the time without progress that preceded it.
+    ///
+    /// That includes a pause of the machine, which only the wall clock may show, even if restic is busy again. Its lock may have
+    /// expired meanwhile, and restic 0.14 would go on to prune data that a later backup uses.
+    fn advance(&mut self, now: Self) -> Duration {
+        let idle = (now.monotonic - self.monotonic).max(now.wall.saturating_sub(self.wall));
+        if now.bytes >= self.bytes + PROGRESS_BYTES {
+            *self = now;
+        }
+        idle
+    }
+}
+
 impl Restic {
     /// Reads the task's secret, and blocks SIGTERM, which from then on stops the current command.
     pub(super) fn new() -> io::Result<Self> {
@@ -232,7 +262,7 @@ impl Restic {
         events: &Receiver<ProcessEvent>,
     ) -> Result<(), BackupError> {
         let mut lines: Vec<String> = Vec::new();
-        let (mut progress_bytes, mut progress_at) = (0, clock::monotonic());
+        let mut progress = Progress::now(0);
         loop {
             match events.recv_timeout(POLL_INTERVAL) {
                 Ok(ProcessEvent::ErrorLine(line)) if name == "check" && line == PACKS_CHECKED_LINE => {
@@ -260,17 +290,11 @@ impl Restic {
             if let Ok(Some(_)) = self.stop_signal.read_signal() {
                 return Err(BackupError::Stopped);
             }
-            let (now, timeout) = (clock::monotonic(), self.timeout.get());
-            match transferred_bytes(child.id()) {
-                Some(bytes) if bytes >= progress_bytes + PROGRESS_BYTES => {
-                    (progress_bytes, progress_at) = (bytes, now)
-                }
-                Some(_) if now >= progress_at + timeout => {
-                    return Err(
-                        BackupError::of_output(&lines).unwrap_or(BackupError::Stalled(timeout.as_secs()))
-                    );
-                }
-                Some(_) | None => {}
+            let timeout = self.timeout.get();
+            if let Some(bytes) = transferred_bytes(child.id())
+                && progress.advance(Progress::now(bytes)) >= timeout
+            {
+                return Err(BackupError::of_output(&lines).unwrap_or(BackupError::Stalled(timeout.as_secs())));
             }
         }
         let status = child.wait()?;
@@ -324,6 +348,25 @@ fn transferred_bytes(pid: u32) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pause_of_the_machine_counts_as_a_stall() {
+        let at = |bytes, monotonic, wall| Progress {
+            bytes,
+            monotonic: Duration::from_secs(monotonic),
+            wall: Duration::from_secs(wall),
+        };
+        let mut progress = at(0, 0, 1000);
+        for (case, now, idle_seconds) in [
+            ("too little progress", at(1, 5, 1005), 5),
+            ("the clock was set back", at(PROGRESS_BYTES, 9, 0), 9),
+            ("steady progress", at(2 * PROGRESS_BYTES, 10, 1), 1),
+            ("busy after a suspend", at(3 * PROGRESS_BYTES, 10, 1801), 1800),
+            ("busy after a freeze", at(4 * PROGRESS_BYTES, 1810, 3601), 1800),
+        ] {
+            assert_eq!(progress.advance(now).as_secs(), idle_seconds, "{case}");
+        }
+    }
 
     #[test]
     fn restore_without_content_succeeds_only_if_nothing_but_its_writes_has_failed() {
