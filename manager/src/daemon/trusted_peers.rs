@@ -92,10 +92,15 @@ impl TrustedPeers {
         debug_assert!(first.is_ok(), "the Raft replica is attached only once");
     }
 
-    /// Returns the managers' keys against which outgoing connections to other managers are verified.
+    /// Returns the managers' keys against which outgoing connections to other managers are verified. They match nothing
+    /// once this set is dropped.
     pub(super) fn known(self: &Arc<Self>) -> PinnedKeys {
-        let own = self.clone();
-        PinnedKeys::from_fn(move |node, keys| own.member(node, keys, own.clock.now_ms()).is_some())
+        // The attached replica dials with these keys, so a strong reference would form a cycle.
+        let own = Arc::downgrade(self);
+        PinnedKeys::from_fn(move |node, keys| {
+            own.upgrade()
+                .is_some_and(|own| own.member(node, keys, own.clock.now_ms()).is_some())
+        })
     }
 
     /// Asks the other managers for the current list of managers whenever contact with the Raft quorum is

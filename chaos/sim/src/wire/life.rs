@@ -73,6 +73,15 @@ fn run_episodes(plan: SimulationPlan, episodes: Vec<Episode>) -> SimRunResult {
         }
         is_over = step_hosts(&mut sim, &record).unwrap_or(true);
     }
+    drop(sim);
+    // A real process outlives its membership after a leave or a change of settings, and would keep the state and the keys.
+    for machine in &cluster.machines {
+        machine.daemon.replica.send_replace(None);
+        if machine.daemon.holds_manager() {
+            let error = format!("a reference cycle keeps the stopped {} in memory", machine.name());
+            record.violation(InvariantRule::CrashRecovery, error);
+        }
+    }
     record.report()
 }
 

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bulkhead_launcher_client::LauncherConnection;
@@ -56,6 +56,8 @@ pub(super) struct SimDaemonMachine {
     /// The simulated task launcher, which is used if this machine is a worker.
     pub(super) sandbox: SimTaskLauncher,
     incarnations: Cell<u64>,
+    /// The clock of each incarnation of a manager. Nearly all of its components refer to it.
+    clocks: RefCell<Vec<Weak<SimClock>>>,
     pub(super) state: Cell<ProcessState>,
     /// Whether the disk has failed since the daemon started.
     pub(super) failing: Cell<bool>,
@@ -115,6 +117,11 @@ impl SimDaemonMachine {
         self.replica.borrow().clone()
     }
 
+    /// Returns whether the clock of any manager that has run on this machine is still in use.
+    pub(super) fn holds_manager(&self) -> bool {
+        self.clocks.borrow().iter().any(|clock| clock.strong_count() > 0)
+    }
+
     pub(super) fn give_join_token(&self, join_token: &str) -> std::io::Result<()> {
         std::fs::write(self.directory.join(JOIN_TOKEN), join_token)
     }
@@ -165,9 +172,11 @@ impl SimDaemonMachine {
             role: bulkhead_proto::Role::Manager,
         };
         let slot = self.replica.clone();
+        let clock = Arc::new(SimClock::Turmoil);
+        self.clocks.borrow_mut().push(Arc::downgrade(&clock));
         let machine = manager::ManagerEnvironment {
             data: self.directory.clone(),
-            clock: Arc::new(SimClock::Turmoil),
+            clock,
             entropy: Arc::new(SimRng::new(seed, 3)),
             fs: Arc::new(self.disk.mounted()),
             blocking: BlockingExecutor::Inline,
