@@ -2,6 +2,8 @@
 
 #[path = "daemon/clock_steps.rs"]
 mod clock_steps;
+#[path = "daemon/failed_starts.rs"]
+mod failed_starts;
 #[path = "daemon/keys_at_rest.rs"]
 mod keys_at_rest;
 

@@ -28,7 +28,7 @@ use super::environment::describe_host;
 use super::error::StartClusterError;
 use super::member::ActiveManager;
 use super::stage::{DaemonStage, StageTransitionGuard};
-use super::{ManagerDaemon, election_timeout, voting};
+use super::{ManagerDaemon, ManagerStopReason, election_timeout, voting};
 use crate::ca::bootstrap::{FirstAdmin, FirstAdminLogin, InitOptions, InitialClusterMembers};
 use crate::ca::{restore, trust};
 use crate::enrollment::authentication::user_response;
@@ -172,7 +172,7 @@ impl FoundingManager {
     }
 
     /// Starts this manager as the only voter of `state`, and returns the admin's credentials. On failure,
-    /// removes the files that it wrote.
+    /// stops it and removes the files that it wrote.
     async fn start(
         mut self,
         entering: StageTransitionGuard,
@@ -223,15 +223,12 @@ impl FoundingManager {
             keys.manager = Some(self.part);
             keys.save(&environment.key_file_path())?;
             let member = self.daemon.start(keys).await?;
-            let mut leadership = member.replica.leadership();
-            let elected = timeout(
-                SELF_ELECTION_TIMEOUT,
-                leadership.wait_for(|now| now.leading.is_some()),
-            );
-            elected
-                .await
-                .map_err(StartClusterError::NotElected)?
-                .map_err(|_| StartClusterError::ReplicaStopped)?;
+            if let Err(error) = wait_until_elected(&member).await {
+                let _already_stopping = member.end.try_send(ManagerStopReason::Stop);
+                member.stopped.cancelled().await;
+                return Err(error);
+            }
+            // The cluster now exists, so the admin needs the credentials even if this manager stops.
             voting::become_voter(&member).await;
             member.wait_until_fresh().await;
             Ok::<_, StartClusterError>(member)
@@ -245,6 +242,17 @@ impl FoundingManager {
         entering.done(DaemonStage::Member(member.clone()));
         Ok((member, admin))
     }
+}
+
+/// Waits until the only voter has elected itself.
+async fn wait_until_elected(member: &ActiveManager) -> Result<(), StartClusterError> {
+    let mut leadership = member.replica.leadership();
+    let elected = leadership.wait_for(|now| now.leading.is_some());
+    timeout(SELF_ELECTION_TIMEOUT, elected)
+        .await
+        .map_err(StartClusterError::NotElected)?
+        .map_err(|_| StartClusterError::ReplicaStopped)?;
+    Ok(())
 }
 
 /// Reads the backup data that follows the first message of a restore request, and stores its blobs in `images`.

@@ -177,12 +177,20 @@ pub(super) async fn join_cluster(
         let member = daemon.start(keys).await?;
         let is_voter = tokio::select! {
             biased;
-            () = voting::become_voter(&member) => true,
+            is_voter = voting::become_voter(&member) => is_voter,
             () = wait_until_stalled(|| member.replica.index()) => false,
         };
         if is_voter {
             member.wait_until_fresh().await;
             report(step("raft", StepState::Done, "this manager is a voter", node)).await;
+        } else if member.stop.is_cancelled() {
+            let detail = "this manager was admitted, but stopped before it became a voter";
+            let mut stopped = step("raft", StepState::Failed, detail, None);
+            stopped.hint =
+                "read its log, and start it again if it has exited. It then completes the join by itself, \
+                which `bulkhead node ls` shows"
+                    .to_owned();
+            report(stopped).await;
         } else {
             let joining = member.clone();
             daemon

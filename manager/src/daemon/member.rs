@@ -209,10 +209,12 @@ impl ActiveManager {
         }
         let address = &part.listen;
         let listener = NetworkListener::bind(address).await;
-        let listener = listener.map_err(|error| DaemonError::Listen(address.clone(), error))?;
+        let listener = listener.map_err(|error| DaemonError::Listen(address.clone(), error));
+        let listener = shut_down_on_error(&replica, listener).await?;
         let peers = PeerManagers::new(replica.clone(), dialer());
         let registry = ImageRegistry::open(&environment.images_path(), Arc::new(peers.clone()));
-        let registry = registry.map_err(|error| DaemonError::ImageStore(environment.images_path(), error))?;
+        let registry = registry.map_err(|error| DaemonError::ImageStore(environment.images_path(), error));
+        let registry = shut_down_on_error(&replica, registry).await?;
 
         let key_ring = environment.key_ring(identity.subject().node, &part);
         let unlock_key = key_store.file().lock.clone();
@@ -224,7 +226,7 @@ impl ActiveManager {
         let common = ManagerComponents::start(&identity, peers, registry, key_ring, &environment, &mut tasks);
         trusted_peers.attach_replica(replica.clone(), common.fresh.clone());
         let raft = RaftService::new(replica.raft(), network, trusted_peers.clone());
-        let services = common.services(&identity, &mut tasks)?;
+        let services = shut_down_on_error(&replica, common.services(&identity, &mut tasks)).await?;
         let listing = common.listing.clone();
         let is_listed = move |presented: &Certificate| {
             let now_ms = clock.now_ms();
@@ -295,6 +297,15 @@ impl ActiveManager {
         });
         Ok((member, tasks))
     }
+}
+
+/// Stops `replica` if a later step of the start has failed. It would keep running after its last handle is dropped, and the
+/// next attempt uses the same directory.
+async fn shut_down_on_error<T, E>(replica: &RaftReplica, step: Result<T, E>) -> Result<T, E> {
+    if step.is_err() {
+        replica.shutdown().await;
+    }
+    step
 }
 
 /// Creates the Raft store if needed, and returns the manager's part of the key file. A new member creates its

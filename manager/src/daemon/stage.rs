@@ -97,6 +97,10 @@ impl StageTransitionGuard {
 
 impl Drop for StageTransitionGuard {
     fn drop(&mut self) {
-        *self.daemon.stage_mut() = self.next.clone();
+        let mut stage = self.daemon.stage_mut();
+        // The supervisor of a stopped member chooses the next stage, and may already have set it.
+        if !matches!(&self.next, DaemonStage::Member(member) if member.stop.is_cancelled()) {
+            *stage = self.next.clone();
+        }
     }
 }

@@ -28,15 +28,15 @@ const JOIN_RPC_TIMEOUT: Duration = Duration::from_secs(12);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs until this manager is a voter or stops.
-pub(super) async fn become_voter(member: &ActiveManager) {
+/// Runs until this manager is a voter or stops. Returns whether it is a voter.
+pub(super) async fn become_voter(member: &ActiveManager) -> bool {
     let steps = async {
         while !advance(member).await {
             sleep(POLL_INTERVAL).await;
         }
         tracing::info!(raft.member = member.replica.member(), "this manager is a voter");
     };
-    member.stop.run_until_cancelled(steps).await;
+    member.stop.run_until_cancelled(steps).await.is_some()
 }
 
 /// Takes this manager's next step toward becoming a Raft voter, if there is one. Returns whether it is a voter.
