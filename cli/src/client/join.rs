@@ -59,7 +59,7 @@ impl JoinProgressState {
         if step.state() == StepState::Failed {
             self.failed = Some(step.clone());
         }
-        if !step.node_id.is_empty() {
+        if step.state() == StepState::Done && !step.node_id.is_empty() {
             self.node.clone_from(&step.node_id);
             self.failed = None;
         }
@@ -120,6 +120,22 @@ mod tests {
         }
         let end = checklist.into_result().map_err(|e| e.code());
         (String::from_utf8(out).expect("text"), end)
+    }
+
+    #[test]
+    fn join_fails_unless_its_last_step_is_done() {
+        let last = |state| step("stream", state, "", &[0; 16]);
+        assert_eq!(joined(&[last(StepState::Started)]).1, Err(Code::JoinFailed));
+        assert!(
+            joined(&[last(StepState::Started), last(StepState::Failed)])
+                .1
+                .is_err()
+        );
+        assert!(
+            joined(&[last(StepState::Started), last(StepState::Done)])
+                .1
+                .is_ok()
+        );
     }
 
     #[test]

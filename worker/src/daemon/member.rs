@@ -47,7 +47,7 @@ use tonic::Status;
 const BLOB_STORE_CAPACITY: u64 = 64 << 30;
 /// Maximum time that a join waits for the worker's first connection to a manager. The worker keeps trying
 /// afterward.
-const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(30);
+const FIRST_SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time to wait for a manager to acknowledge that this node is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time an exiting worker waits for a manager to commit the notice that the worker is restarting. The
