@@ -3,6 +3,7 @@
 //! The client converts between init's JSON lines and the cluster's messages. It does not authorize anything: the manager
 //! that received an operation from a user has done that.
 
+use std::future::ready;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,6 +48,11 @@ pub enum InitError {
     /// The response is missing, or belongs to another kind of request.
     #[error("bulkhead-init did not send the expected response")]
     Unexpected,
+    /// The connection ended before the last log line.
+    #[error(
+        "the logs are incomplete, because bulkhead-init closed the connection; if a pager or a pipe stalls them, redirect them to a file"
+    )]
+    Truncated,
     /// No response arrived in time.
     #[error("bulkhead-init did not respond within {} s", RESPONSE_TIMEOUT.as_secs())]
     Timeout,
@@ -144,7 +150,11 @@ impl InitClient {
                     },
                 )
                 .await?;
-                Ok(responses.map(|response| format_log_line(response?)).boxed())
+                let lines = responses
+                    .chain(stream::iter([Err(InitError::Truncated)]))
+                    .take_while(|response| ready(!matches!(response, Ok(InitResponse::LogsEnd))))
+                    .map(|response| format_log_line(response?));
+                Ok(lines.boxed())
             }
             Operation::Diagnose(_) => {
                 let report = request_report(&self.socket, &InitRequest::Diagnose).await?;
@@ -152,9 +162,10 @@ impl InitClient {
             }
             Operation::Reboot(_) => match request_one(&self.socket, &InitRequest::Reboot).await? {
                 InitResponse::Accepted => Ok(stream::empty().boxed()),
-                InitResponse::Report(_) | InitResponse::Log { .. } | InitResponse::Error(_) => {
-                    Err(InitError::Unexpected)
-                }
+                InitResponse::Report(_)
+                | InitResponse::Log { .. }
+                | InitResponse::LogsEnd
+                | InitResponse::Error(_) => Err(InitError::Unexpected),
             },
         }
     }
@@ -282,11 +293,11 @@ mod tests {
         assert!(matches!(missing, Err(InitError::Connect(..))));
     }
 
-    #[tokio::test]
-    async fn log_lines_are_escaped_and_an_error_ends_the_output() {
-        let line = r#"{"log":{"at":1500,"source":"worker","text":"a\n\u001b[2J"}}"#;
-        let responses = [report(""), format!("{line}\n{{\"error\":\"busy\"}}\n{line}\n")];
-        let output: Vec<_> = with_responses(&responses, async |socket| {
+    const LOG_LINE: &str = r#"{"log":{"at":1500,"source":"worker","text":"a\n\u001b[2J"}}"#;
+
+    /// Returns the output of a request for the logs, to which init responds with `response`.
+    async fn read_logs(response: String) -> Vec<Message> {
+        with_responses(&[report(""), response], async |socket| {
             let client = InitClient::connect(socket).await.expect("the report is valid");
             let output = client.execute(Operation::Logs(Default::default())).await;
             output
@@ -294,12 +305,30 @@ mod tests {
                 .collect()
                 .await
         })
-        .await;
+        .await
+    }
+
+    #[tokio::test]
+    async fn log_lines_are_escaped_and_an_error_ends_the_output() {
+        let output = read_logs(format!("{LOG_LINE}\n{{\"error\":\"busy\"}}\n{LOG_LINE}\n")).await;
         let end = wire::ExecEnd {
             error: "bulkhead-init rejected the request: busy".into(),
             ..Default::default()
         };
         let text = b"1970-01-01T00:00:01.500Z worker: a\\n\\u{1b}[2J\n";
         assert_eq!(output, [Message::Output(text.to_vec()), Message::End(end)]);
+    }
+
+    #[tokio::test]
+    async fn logs_that_are_cut_off_at_any_byte_fail() {
+        let complete = format!("{LOG_LINE}\n{LOG_LINE}\n\"logs_end\"");
+        for length in 0..=complete.len() {
+            let Some(Message::End(end)) = read_logs(complete[..length].to_owned()).await.pop() else {
+                panic!("the output of {length} bytes has no end");
+            };
+            let is_complete = length == complete.len();
+            assert_eq!(end.exit_code, is_complete.then_some(0), "after {length} bytes");
+            assert_eq!(end.error.is_empty(), is_complete, "after {length} bytes");
+        }
     }
 }

@@ -204,7 +204,8 @@ impl ControlServer {
                 if follow {
                     self.follow_logs(stream, limit, &sources)
                 } else {
-                    self.send_logs(stream, &mut 0, limit, &sources)
+                    self.send_logs(stream, &mut 0, limit, &sources)?;
+                    send(stream, &InitResponse::LogsEnd)
                 }
             }
             InitRequest::Reboot => {

@@ -1,7 +1,7 @@
 //! The logs of init, the daemons and the kernel.
 //!
-//! A writer only appends to memory. The console and each client read at their own pace, and miss the lines that are evicted
-//! before they get to them. A slow reader therefore never blocks a writer.
+//! A writer only appends to memory. The console and each client read at their own pace, and get a notice for the lines that are
+//! evicted before they get to them. A slow reader therefore never blocks a writer.
 
 mod buffer;
 

@@ -18,7 +18,7 @@ pub enum InitRequest {
     Report,
     /// Repeats the checks, adds those of the running machine, and returns the report.
     Diagnose,
-    /// Returns log lines, oldest first.
+    /// Returns log lines, oldest first. Without `follow`, [`InitResponse::LogsEnd`] comes last.
     Logs {
         /// Keep the connection open, and send new lines.
         follow: bool,
@@ -60,6 +60,8 @@ pub enum InitResponse {
         /// The text of the line.
         text: String,
     },
+    /// All requested log lines have been sent. Init disconnects a client that stalls, so a closed connection does not prove that.
+    LogsEnd,
     /// Init has started to execute the request.
     Accepted,
     /// The request failed for this reason.

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::INIT_SOURCE;
+
 /// Maximum memory for the lines of one source.
 const MAX_SOURCE_BYTES: usize = 512 << 10;
 
@@ -26,6 +28,8 @@ impl LogLine {
 struct SourceRing {
     lines: VecDeque<LogLine>,
     bytes: usize,
+    /// The newest line that was evicted.
+    evicted: Option<LogLine>,
 }
 
 /// The most recent lines of all sources.
@@ -56,14 +60,25 @@ impl LogBuffer {
             && let Some(oldest) = ring.lines.pop_front()
         {
             ring.bytes -= oldest.memory_bytes();
+            ring.evicted = Some(oldest);
         }
     }
 
     /// Returns the last `limit` lines of the included sources whose sequence number is at least `start`, oldest first.
+    /// If some of them were evicted, a line of init says so in their place.
     pub(super) fn read(&self, start: u64, limit: usize, includes: impl Fn(&str) -> bool) -> Vec<LogLine> {
-        let rings = self.sources.iter().filter(|(source, _)| includes(source));
-        let mut lines: Vec<&LogLine> = rings
+        let rings = || self.sources.iter().filter(|(source, _)| includes(source));
+        let gaps: Vec<LogLine> = rings()
+            .filter_map(|(_, ring)| ring.evicted.as_ref().filter(|line| line.sequence >= start))
+            .map(|evicted| LogLine {
+                source: INIT_SOURCE.to_owned(),
+                text: format!("lines of {} up to this point are no longer kept", evicted.source),
+                ..*evicted
+            })
+            .collect();
+        let mut lines: Vec<&LogLine> = rings()
             .flat_map(|(_, ring)| ring.lines.iter().rev().take_while(|line| line.sequence >= start))
+            .chain(&gaps)
             .collect();
         lines.sort_unstable_by_key(|line| line.sequence);
         let skipped = lines.len().saturating_sub(limit);
@@ -99,9 +114,33 @@ mod tests {
         for _ in 0..20_000 {
             buffer.push("worker", 0, String::new());
         }
-        let kept = buffer.read(0, usize::MAX, |source| source == "worker");
+        let mut kept = buffer.read(0, usize::MAX, |source| source == "worker");
+        kept.retain(|line| line.source == "worker");
         assert!(kept.iter().map(LogLine::memory_bytes).sum::<usize>() <= MAX_SOURCE_BYTES);
         assert_eq!(kept.last().map(|line| line.sequence), Some(20_000));
-        assert_eq!(texts(&buffer.read(0, usize::MAX, |_| true)), "booted");
+        assert_eq!(
+            texts(&buffer.read(0, usize::MAX, |source| source == "init")),
+            "booted"
+        );
+    }
+
+    #[test]
+    fn reader_gets_every_line_or_a_notice_of_the_gap() {
+        let mut buffer = LogBuffer::default();
+        for _ in 0..300 {
+            buffer.push("worker", 0, "x".repeat(4000));
+        }
+        for start in 0..buffer.end() {
+            let lines = buffer.read(start, usize::MAX, |_| true);
+            let kept = lines.iter().filter(|line| line.source == "worker").count();
+            let has_gap = start + (kept as u64) < buffer.end();
+            assert_eq!(lines.len(), kept + usize::from(has_gap), "from {start}");
+            assert_eq!(
+                lines[0].text.starts_with("lines of worker"),
+                has_gap,
+                "from {start}"
+            );
+        }
+        assert_eq!(buffer.read(0, usize::MAX, |_| true)[0].source, "init");
     }
 }

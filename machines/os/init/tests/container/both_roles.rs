@@ -59,6 +59,7 @@ fn only_the_manager_reads_its_log_and_reboots_and_it_stops_last() {
     };
     let visible = send(WORKER_UID, logs(Vec::new()));
     assert!(visible.contains("launcher has") && !visible.contains("manager has"));
+    assert!(visible.ends_with(r#""logs_end""#));
     for denied in [logs(vec!["manager".to_owned()]), InitRequest::Reboot] {
         assert!(send(WORKER_UID, denied).starts_with(r#"{"error""#));
     }
