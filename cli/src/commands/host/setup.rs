@@ -61,7 +61,7 @@ pub(crate) struct NodeSetupArgs {
 #[command(
     after_help = "The command starts this server's systemd units. With --socket, it uses a manager that you have started \
                   instead, and creates a context with the first administrator's key.\n\n\
-                  Examples:\n  sudo bulkhead init\n  bulkhead init --ssh root@server1 --package bulkhead_0.1.0_amd64.deb\n  \
+                  Examples:\n  sudo bulkhead init\n  bulkhead init --ssh root@server1 --package bulkhead_0.2.0_amd64.deb\n  \
                   bulkhead init --socket /data/manager.sock --advertise 192.0.2.10:7443"
 )]
 pub(crate) struct HostInitArgs {

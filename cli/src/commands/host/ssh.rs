@@ -38,7 +38,7 @@ const INSTALL: &str = r#"file=$(mktemp) && trap 'rm -f "$file"' EXIT && cat >"$f
 
 /// Flags of `node add`.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  bulkhead node add root@server2 --package bulkhead_0.1.0_amd64.deb")]
+#[command(after_help = "Example:\n  bulkhead node add root@server2 --package bulkhead_0.2.0_amd64.deb")]
 pub(crate) struct AddNodeArgs {
     /// SSH destination of the server. A user other than root needs passwordless sudo
     #[arg(value_name = "[USER@]HOST", value_parser = destination)]
