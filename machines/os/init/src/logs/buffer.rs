@@ -119,8 +119,8 @@ mod tests {
         assert!(kept.iter().map(LogLine::memory_bytes).sum::<usize>() <= MAX_SOURCE_BYTES);
         assert_eq!(kept.last().map(|line| line.sequence), Some(20_000));
         assert_eq!(
-            texts(&buffer.read(0, usize::MAX, |source| source == "init")),
-            "booted"
+            texts(&buffer.read(0, usize::MAX, |_| true)),
+            ["booted", "lines of worker up to this point are no longer kept"].concat()
         );
     }
 
