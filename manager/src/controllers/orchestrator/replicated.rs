@@ -393,9 +393,8 @@ impl<'a> ReconcilePass<'a> {
     /// Replaces the tasks of a global service that a finished update has postponed, once their nodes accept tasks. A
     /// failure affects only its own node, because the update may have ended long ago.
     fn plan_catch_up(&self, desired: &DesiredReplicaSlots, slots: &Slots<'_>) -> UpdateDecision {
-        let has_failed = |task: &&wire::Task| {
-            task.spec_version == self.latest_version && update::has_failed(task, self.spec)
-        };
+        let has_failed =
+            |task: &&wire::Task| task.spec_version == self.latest_version && self.has_failed(task);
         let (mut outdated, mut starting) = (Vec::new(), 0);
         for (slot, tasks) in slots {
             let Some(latest) = tasks.last() else { continue };
@@ -419,6 +418,10 @@ impl<'a> ReconcilePass<'a> {
             renew: outdated.into_iter().take(free).collect(),
             ..UpdateDecision::default()
         }
+    }
+
+    fn has_failed(&self, task: &wire::Task) -> bool {
+        update::has_failed(task, update::must_stay_up(self.service))
     }
 
     /// Returns whether the task has the latest task template.

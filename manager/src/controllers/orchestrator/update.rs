@@ -24,7 +24,7 @@ pub(crate) use self::pace::{UpdatePace, has_slot_identity, is_health_conclusive,
 use self::progress::SlotPhase;
 pub(crate) use self::progress::UpdateProgress;
 use super::cron::DueCronRuns;
-use super::replicated::Slots;
+use super::replicated::{Slots, can_overlap_when_moved};
 
 /// The message of an update that has completed without evidence about its responses.
 const NOT_COMPARED: &str = "the update had too few requests to compare the server errors of its versions";
@@ -333,13 +333,21 @@ pub(crate) fn delay_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64
     monitor_deadline(running, policy).saturating_add(i64::try_from(policy.delay_ms).unwrap_or(i64::MAX))
 }
 
-/// Returns whether the task counts as a failure of its service's rolling update.
-pub(super) fn has_failed(task: &wire::Task, spec: &wire::ServiceSpec) -> bool {
+/// Returns whether the service is a server, whose tasks fail even if they exit with 0. A job that another service waits for may
+/// share the health check of its application, and is no server.
+pub(crate) fn must_stay_up(service: &wire::Service) -> bool {
+    let is_awaited = service.revisions.last().is_some_and(|part| part.is_job);
+    current_spec(service).is_some_and(|spec| {
+        bulkhead_proto::restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any
+            || (can_overlap_when_moved(spec) && spec.job.is_none() && !is_awaited)
+    })
+}
+
+/// Returns whether the task counts as a failure of the rolling update of its service, which may have to [stay up](must_stay_up).
+pub(super) fn has_failed(task: &wire::Task, must_stay_up: bool) -> bool {
     match task.state() {
         TaskState::Failed | TaskState::Rejected => true,
-        TaskState::Complete => {
-            bulkhead_proto::restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any
-        }
+        TaskState::Complete => must_stay_up,
         TaskState::Unspecified
         | TaskState::Pending
         | TaskState::Assigned

@@ -62,6 +62,7 @@ pub(crate) fn summarize_replicas(
     let rules = StartRules {
         current_versions: revision::up_to_date_versions(service),
         spec,
+        must_stay_up: update::must_stay_up(service),
         exits_after,
     };
     let describe = |slot, newest: Option<&Task>| ReplicaProgress {
@@ -182,6 +183,7 @@ struct StartRules<'s> {
     /// The spec versions that have the service's current task template.
     current_versions: BTreeSet<u64>,
     spec: &'s ServiceSpec,
+    must_stay_up: bool,
     /// The index after which an exit counts toward a crash loop.
     exits_after: u64,
 }
@@ -203,7 +205,7 @@ impl StartRules<'_> {
         let exits = exits.filter(|task| task.version() > self.exits_after);
         let exit_count = exits.clone().count();
         let is_final = last.attempt == replica.newest().attempt && !will_restart;
-        if is_final && last.state() == TaskState::Complete {
+        if is_final && last.state() == TaskState::Complete && !self.must_stay_up {
             StartOutcome::Done
         } else if is_final || CrashLoop::find(self.spec, exits).is_some() {
             StartOutcome::Failing {

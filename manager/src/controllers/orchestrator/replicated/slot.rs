@@ -52,8 +52,7 @@ impl ReconcilePass<'_> {
         } else if !latest_task.is_live() {
             let survivor = older.iter().rev().copied().find(|old| outlived(old, latest_task));
             // If the failed replacement never took over, restart from the task that was serving.
-            let template =
-                survivor.filter(|_| self.is_paused() && !renew && update::has_failed(latest_task, self.spec));
+            let template = survivor.filter(|_| self.is_paused() && !renew && self.has_failed(latest_task));
             let template = template.unwrap_or(latest_task);
             self.replace_terminated(latest_task, template, renew, DesiredState::Running, &mut step);
         } else if moves
@@ -287,7 +286,7 @@ impl ReconcilePass<'_> {
             .any(|old| old.spec_version != latest_task.spec_version);
         let replacement_state = self.replacement_state(renew || is_update);
         let starts_first = replacement_state == Some(DesiredState::Running);
-        let failed = update::has_failed(latest_task, self.spec) && !renew && is_update;
+        let failed = self.has_failed(latest_task) && !renew && is_update;
         let (mut successors, mut must_stop) = (tasks.to_vec(), false);
         if latest_task.is_live() {
             // If the latest task is already the only one serving, it stays until its predecessors have stopped. Its

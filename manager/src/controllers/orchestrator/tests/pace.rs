@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use bulkhead_proto::wire::{
-    Cluster, FailureAction, HealthCheck, RevisionState, ServiceSpec, StackRevision, Task, TaskState,
-    UpdatePolicy, UpdateState,
+    Cluster, FailureAction, HealthCheck, RestartCondition, RestartPolicy, RevisionState, ServiceSpec,
+    StackRevision, Task, TaskState, UpdatePolicy, UpdateState,
 };
 use proptest::prelude::*;
 
@@ -135,6 +135,31 @@ fn any_leader_applies_the_failure_action_to_a_crash_in_the_rest_of_the_monitor_p
     }
 }
 
+#[test]
+fn job_that_is_waited_for_may_exit_although_it_has_a_health_check() {
+    for (is_job, expected) in [(true, UpdateState::Completed), (false, UpdateState::Paused)] {
+        let mut spec = new_spec(1, true, UpdatePolicy::default());
+        spec.restart = Some(RestartPolicy {
+            condition: RestartCondition::None.into(),
+            ..Default::default()
+        });
+        let mut cluster = updating(2, spec);
+        let mut service = cluster.service().expect("created");
+        service.revisions.push(StackRevision {
+            is_job,
+            state: RevisionState::Succeeded.into(),
+            ..Default::default()
+        });
+        cluster.commit(|step| step.replace(service));
+        while cluster.latest_task(1).state() != TaskState::Starting {
+            cluster.run(1);
+        }
+        cluster.observe(&cluster.latest_task(1), TaskState::Complete);
+        cluster.settle();
+        assert_eq!(update_state(&cluster), Some(expected));
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -195,10 +220,13 @@ proptest! {
     fn default_update_keeps_two_thirds_serving_and_gives_an_unhealthy_version_one_replica(
         replicas in 2u32..10,
         (is_healthy, start_first) in any::<(bool, bool)>(),
+        exit in prop::sample::select(vec![TaskState::Failed, TaskState::Complete]),
+        condition in prop::sample::select(vec![RestartCondition::Any, RestartCondition::OnFailure, RestartCondition::None]),
         events in proptest::collection::vec((0u8..8, any::<prop::sample::Index>()), 20..80),
     ) {
         let policy = UpdatePolicy { start_first, ..Default::default() };
-        let mut cluster = updating(2, new_spec(replicas, true, policy));
+        let restart = Some(RestartPolicy { condition: condition.into(), ..Default::default() });
+        let mut cluster = updating(2, ServiceSpec { restart, ..new_spec(replicas, true, policy) });
         let replicas = replicas as usize;
         for (event, pick) in events {
             let reports = cluster.next_reports();
@@ -209,7 +237,7 @@ proptest! {
                 _ => {
                     let (task, next) = pick.get(&reports);
                     let fails = !is_healthy && task.spec_version == 2 && *next == TaskState::Running;
-                    cluster.observe(task, if fails { TaskState::Failed } else { *next });
+                    cluster.observe(task, if fails { exit } else { *next });
                 }
             }
             cluster.settle();

@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task, TaskState};
 
 use super::super::restart::{self, RestartDecision};
 use super::super::{revision, task};
-use super::{UpdatePace, describe, has_failed, monitors_responses};
+use super::{UpdatePace, describe, has_failed, monitors_responses, must_stay_up};
 
 /// The phase of a slot (replica position) in its service's rolling update.
 #[derive(Debug, PartialEq)]
@@ -43,6 +43,7 @@ pub(crate) struct UpdateProgress {
     origin: Option<(u64, i64)>,
     /// The time from which failures count. A new service may have restarted before it became ready, such as to wait for its database.
     failures_since: i64,
+    must_stay_up: bool,
     queued: BTreeSet<u32>,
     proved: BTreeSet<u32>,
     /// The slots that are not queued, and that affect the update or may have a deadline.
@@ -65,6 +66,7 @@ impl UpdateProgress {
                 .zip(service.update.as_ref())
                 .map(|(version, update)| (version.number, update.since)),
             failures_since: first_start.map_or(i64::MIN, |update| update.since),
+            must_stay_up: must_stay_up(service),
             queued: BTreeSet::new(),
             proved: BTreeSet::new(),
             open: BTreeMap::new(),
@@ -138,7 +140,7 @@ impl UpdateProgress {
         let is_failed = |task: &&&Task| {
             let written_at = task.meta.as_ref().map_or(0, |meta| meta.updated_at);
             task.spec_version == self.latest_version
-                && has_failed(task, spec)
+                && has_failed(task, self.must_stay_up)
                 && written_at >= self.failures_since
         };
         if let Some(failed) = tasks.iter().find(is_failed) {
