@@ -516,10 +516,15 @@ impl wire::Task {
         self.held_until != 0
     }
 
-    /// Returns whether the task is a replica that is running, which implies a passed health check, and has not been
-    /// asked to stop.
+    /// Returns whether the task still runs, but its worker is stopping it because it fails its health check.
+    pub fn is_unhealthy(&self) -> bool {
+        self.state() == TaskState::Running && self.status.as_ref().is_some_and(|status| status.interrupted)
+    }
+
+    /// Returns whether the task is a replica that is running, which implies a passed health check, and is not being stopped.
     pub fn is_serving(&self) -> bool {
         self.state() == TaskState::Running
+            && !self.is_unhealthy()
             && self.desired() == wire::DesiredState::Running
             && !self.is_one_off()
     }

@@ -325,6 +325,7 @@ fn plan_launched_task(
     let health = agent_state.health_of(task);
     let uptime = uptime_at(status, agent_state.now_ms);
     let given_up = check.as_ref().and_then(|check| health.unhealthy_reason(check));
+    let observed = agent_state.observed.get(&task);
     match &status.state {
         TaskState::Starting => {}
         // Wait for the result of the start action, which includes the sandbox profile.
@@ -339,13 +340,20 @@ fn plan_launched_task(
             let mut problems = agent_state.port_problems.get(&task).cloned().unwrap_or_default();
             problems.push(health.status_message(uptime));
             problems.retain(|problem| !problem.is_empty());
-            let message = problems.join("; ");
-            if agent_state
-                .observed
-                .get(&task)
-                .is_some_and(|observed| observed.message != message)
+            // The task may take its whole grace period to exit, and must not count as serving until then.
+            let verdict = given_up.clone().filter(|_| health.passed());
+            let is_unhealthy = verdict.is_some();
+            let message = verdict.unwrap_or_else(|| problems.join("; "));
+            if observed
+                .is_some_and(|observed| (&observed.message, observed.interrupted) != (&message, is_unhealthy))
             {
-                plan.events.push((task, TaskLifecycleEvent::Checked { message }));
+                plan.events.push((
+                    task,
+                    TaskLifecycleEvent::Checked {
+                        message,
+                        is_unhealthy,
+                    },
+                ));
             }
             match (check, &given_up) {
                 (_, Some(_)) => plan.actions.push(AgentAction::Stop(status.task.clone())),
@@ -368,8 +376,9 @@ fn plan_launched_task(
             }
         }
         TaskState::Exited(exit) => {
+            let is_reported = observed.is_some_and(|observed| observed.interrupted);
             let event = match given_up {
-                Some(reason) if !stop => TaskLifecycleEvent::Unhealthy { reason },
+                Some(reason) if is_reported || !stop => TaskLifecycleEvent::Unhealthy { reason },
                 _ => TaskLifecycleEvent::Exited {
                     exit: exit.clone(),
                     stop_requested: stop,

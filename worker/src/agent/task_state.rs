@@ -29,6 +29,8 @@ pub enum TaskLifecycleEvent {
     Checked {
         /// What is wrong, or an empty string.
         message: String,
+        /// Whether a task that had passed its check is being stopped because it no longer does.
+        is_unhealthy: bool,
     },
     /// The launcher reports that the task has exited.
     Exited {
@@ -139,8 +141,12 @@ pub(crate) fn apply_event(before: &Observed, event: &TaskLifecycleEvent, now_ms:
     match event {
         TaskLifecycleEvent::Preparing | TaskLifecycleEvent::Ready | TaskLifecycleEvent::Starting => {}
         TaskLifecycleEvent::Running { pid } => status.pid = *pid,
-        TaskLifecycleEvent::Checked { message } => {
+        TaskLifecycleEvent::Checked {
+            message,
+            is_unhealthy,
+        } => {
             status.at = before.at; // it stays the time at which the state was entered
+            status.interrupted = *is_unhealthy;
             status.message.clone_from(message);
         }
         TaskLifecycleEvent::Exited { exit, .. } => record_exit(&mut status, exit),

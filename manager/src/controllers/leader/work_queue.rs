@@ -415,6 +415,7 @@ fn is_routine_progress(state: &State, old: &Task, new: &Task) -> bool {
         && service.and_then(current_spec).is_some_and(has_anonymous_volumes);
     old.is_live()
         && new.is_live()
+        && !new.is_unhealthy()
         && is_same
         && !may_need_record
         && !may_have_predecessor

@@ -348,13 +348,13 @@ pub(super) fn has_failed(task: &wire::Task, must_stay_up: bool) -> bool {
     match task.state() {
         TaskState::Failed | TaskState::Rejected => true,
         TaskState::Complete => must_stay_up,
+        TaskState::Running => task.is_unhealthy(),
         TaskState::Unspecified
         | TaskState::Pending
         | TaskState::Assigned
         | TaskState::Preparing
         | TaskState::Ready
         | TaskState::Starting
-        | TaskState::Running
         | TaskState::Shutdown
         | TaskState::Lost => false,
     }

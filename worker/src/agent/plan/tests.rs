@@ -425,7 +425,7 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
     let mut agent_state = AgentState::default().ready().with_observed(1, State::Starting);
     agent_state
         .assignments
-        .apply(complete(1, vec![assigned]))
+        .apply(complete(1, vec![assigned.clone()]))
         .expect("assignments");
     let epoch = agent_state.assignments.task(id(1)).expect("assigned").fence;
     agent_state = agent_state.launched(1, epoch, TaskState::Running);
@@ -447,12 +447,31 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
     }
     agent_state.health.insert(id(1), health);
     assert_eq!(agent_state.plan().actions, [AgentAction::Stop(launch(1))]);
+
+    // The verdict is reported once, before the exit.
+    let mut status = agent_state.observed[&id(1)].clone();
+    for (_, event) in agent_state.plan().events {
+        status = task_state::apply_event(&status, &event, 1).expect("it applies");
+    }
+    assert_eq!((status.state(), status.interrupted), (State::Running, true));
+    agent_state.observed.insert(id(1), status);
+    assert_eq!(agent_state.plan().events, []);
+
+    // A rollback may ask the task to stop meanwhile, which must not hide the cause.
     agent_state.launched[0].state = exited();
-    let ended = agent_state.plan().events;
-    assert!(
-        matches!(&ended[..], [(_, TaskLifecycleEvent::Unhealthy { reason })] if reason.contains("refused")),
-        "{ended:?}"
-    );
+    for (sequence, desired) in [(2, Wanted::Running), (3, Wanted::Shutdown)] {
+        assigned.task.as_mut().expect("a task").set_desired(desired);
+        let assignments = bulkhead_proto::wire::Assignments {
+            sequence,
+            ..complete(sequence, vec![assigned.clone()])
+        };
+        agent_state.assignments.apply(assignments).expect("assignments");
+        let ended = agent_state.plan().events;
+        assert!(
+            matches!(&ended[..], [(_, TaskLifecycleEvent::Unhealthy { reason })] if reason.contains("refused")),
+            "{ended:?}"
+        );
+    }
 }
 
 #[test]
@@ -570,7 +589,13 @@ fn port_problem_of_a_running_task_is_reported_once() {
     let message = "closed".to_owned();
     assert_eq!(
         plan(&agent_state).events,
-        [(task, TaskLifecycleEvent::Checked { message })]
+        [(
+            task,
+            TaskLifecycleEvent::Checked {
+                message,
+                is_unhealthy: false
+            }
+        )]
     );
     agent_state.observed.get_mut(&task).expect("one task").message = "closed".into();
     assert_eq!(plan(&agent_state).events, []);

@@ -290,15 +290,20 @@ impl TestCluster {
     }
 
     pub(super) fn observe(&mut self, task: &wire::Task, state: TaskState) {
+        let status = wire::TaskStatus {
+            state: state.into(),
+            at: self.now_ms,
+            exit_code: (state == TaskState::Failed).then_some(1),
+            ..Default::default()
+        };
+        self.report(task, status);
+    }
+
+    pub(super) fn report(&mut self, task: &wire::Task, status: wire::TaskStatus) {
         let report = wire::TaskObserved {
             task_id: task.id.clone(),
             node_id: task.node_id.clone(),
-            status: Some(wire::TaskStatus {
-                state: state.into(),
-                at: self.now_ms,
-                exit_code: (state == TaskState::Failed).then_some(1),
-                ..Default::default()
-            }),
+            status: Some(status),
         };
         let rejection = self.apply(AtomicChangeSet {
             preconditions: Vec::new(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bulkhead_proto::wire::{
     Cluster, FailureAction, HealthCheck, RestartCondition, RestartPolicy, RevisionState, ServiceSpec,
-    StackRevision, Task, TaskState, UpdatePolicy, UpdateState,
+    StackRevision, Task, TaskState, TaskStatus, UpdatePolicy, UpdateState,
 };
 use proptest::prelude::*;
 
@@ -157,6 +157,35 @@ fn job_that_is_waited_for_may_exit_although_it_has_a_health_check() {
         cluster.observe(&cluster.latest_task(1), TaskState::Complete);
         cluster.settle();
         assert_eq!(update_state(&cluster), Some(expected));
+    }
+}
+
+#[test]
+fn unhealthy_task_fails_its_update_before_it_exits() {
+    for (monitor_ms, start_first, replaced) in [(0, false, 2), (8_000, false, 1), (8_000, true, 1)] {
+        let policy = UpdatePolicy {
+            monitor_ms,
+            start_first,
+            ..Default::default()
+        };
+        let mut cluster = updating(2, new_spec(2, true, policy));
+        while count_slots(&cluster, |task| task.spec_version == 2 && task.is_serving()) < replaced {
+            cluster.run(1);
+        }
+        cluster.run(1);
+        let task = cluster.latest_task(1);
+        let status = TaskStatus {
+            interrupted: true,
+            ..task.status.clone().expect("it runs")
+        };
+        cluster.report(&task, status);
+        cluster.run(20);
+        assert_eq!(update_state(&cluster), Some(UpdateState::Paused));
+        assert_eq!(count_slots(&cluster, |task| task.spec_version == 2), replaced);
+        assert_eq!(
+            count_slots(&cluster, Task::is_serving),
+            1 + usize::from(start_first)
+        );
     }
 }
 
