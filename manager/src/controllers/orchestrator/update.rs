@@ -192,10 +192,13 @@ pub(super) fn plan(
     let (mut failures, mut stopped, mut moving) = (Vec::new(), Vec::new(), Vec::new());
     let (mut in_progress, mut has_unproved) = (0, false);
     let mut wakes = Vec::new();
-    let mut pauses_until = None;
+    let mut delays_end_at = None;
     for (slot, phase) in progress.open_slots() {
         match phase {
-            SlotPhase::Failed(reason) => failures.push(reason),
+            SlotPhase::Failed { reason, next_at } => {
+                failures.push(reason);
+                delays_end_at = delays_end_at.max(Some(*next_at));
+            }
             SlotPhase::Stopped => stopped.push(slot),
             SlotPhase::Moving => moving.push(slot),
             SlotPhase::Replacing => in_progress += 1,
@@ -205,10 +208,10 @@ pub(super) fn plan(
                 in_progress += usize::from(*ready_at > monitor.passed_until);
                 has_unproved = true;
             }
-            SlotPhase::Proved { next_at } => {
-                pauses_until = pauses_until.max(Some(*next_at).filter(|at| *at > now_ms));
+            SlotPhase::Proved { next_at } | SlotPhase::Done { next_at } => {
+                delays_end_at = delays_end_at.max(Some(*next_at));
             }
-            SlotPhase::Queued | SlotPhase::Done => {}
+            SlotPhase::Queued => {}
         }
     }
     // Number of tolerated failures, in thousandths of a replica. The update does not wait for those replicas.
@@ -247,7 +250,7 @@ pub(super) fn plan(
             ended.monitored_until = now_ms.saturating_add(millis(policy.monitor_period()));
         }
     }
-    let pauses_until = pauses_until.filter(|_| has_outdated);
+    let pauses_until = delays_end_at.filter(|at| has_outdated && *at > now_ms);
     update.wake_at_ms = wakes.into_iter().chain(pauses_until).min();
     if pauses_until.is_none() {
         let free = pace

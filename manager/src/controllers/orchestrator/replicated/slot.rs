@@ -86,9 +86,15 @@ impl ReconcilePass<'_> {
             .iter()
             .filter_map(|old| first_after(tasks, old))
             .min_by_key(|task| task.attempt);
+        // The update delay counts from the first failure, however often the replica restarts.
+        let is_delaying = self.policy.delay_ms > 0 && self.service.update_state() == UpdateState::Updating;
+        let first_failure = tasks
+            .iter()
+            .copied()
+            .find(|task| is_delaying && task.spec_version == self.latest_version && self.has_failed(task));
         for old in history.into_iter().skip(self.history) {
             let is_written = written::<wire::Task>(&step.changes).any(|task| task.id == old.id);
-            if !is_written && first.is_none_or(|first| first.id != old.id) {
+            if !is_written && first.iter().chain(&first_failure).all(|kept| kept.id != old.id) {
                 step.delete(old);
             }
         }

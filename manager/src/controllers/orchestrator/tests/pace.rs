@@ -189,6 +189,46 @@ fn unhealthy_task_fails_its_update_before_it_exits() {
     }
 }
 
+#[test]
+fn delay_also_follows_a_replica_that_keeps_failing_or_has_completed() {
+    const DELAY_MS: i64 = 200_000;
+    for (exit, condition) in [
+        (TaskState::Failed, RestartCondition::Any),
+        (TaskState::Complete, RestartCondition::None),
+    ] {
+        let policy = UpdatePolicy {
+            delay_ms: DELAY_MS.unsigned_abs(),
+            failure_action: FailureAction::Continue.into(),
+            ..Default::default()
+        };
+        let restart = Some(RestartPolicy {
+            condition: condition.into(),
+            ..Default::default()
+        });
+        let mut cluster = updating(
+            2,
+            ServiceSpec {
+                restart,
+                ..new_spec(2, false, policy)
+            },
+        );
+        let started_at = cluster.now_ms;
+        while count_slots(&cluster, |task| task.spec_version == 2) < 2
+            && cluster.now_ms <= started_at + DELAY_MS
+        {
+            let reports = cluster.next_reports();
+            for (task, next) in &reports {
+                cluster.observe(task, if *next == TaskState::Running { exit } else { *next });
+            }
+            if reports.is_empty() && cluster.pass() == 0 {
+                cluster.now_ms += 1_000;
+            }
+            cluster.settle();
+        }
+        assert_eq!(cluster.now_ms - started_at, DELAY_MS, "{exit:?}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
 

@@ -27,10 +27,10 @@ pub(super) enum SlotPhase {
     Monitored { ready_at: i64, proved_at: i64 },
     /// The new task has proved its version. The update delay ends at `next_at`.
     Proved { next_at: i64 },
-    /// A task of the latest spec has failed for this reason.
-    Failed(String),
-    /// The new task has ended, and is not restarted.
-    Done,
+    /// A task of the latest spec has failed. The update delay ends at `next_at`.
+    Failed { reason: String, next_at: i64 },
+    /// The new task has ended, and is not restarted. The update delay ends at `next_at`.
+    Done { next_at: i64 },
 }
 
 /// The phases of a service's slots.
@@ -94,7 +94,7 @@ impl UpdateProgress {
                 }
             }
             SlotPhase::Queued => drop(self.queued.insert(slot)),
-            SlotPhase::Done if !has_predecessor(tasks) => {}
+            SlotPhase::Done { next_at } if next_at <= passed_until => {}
             phase => drop(self.open.insert(slot, phase)),
         }
     }
@@ -138,13 +138,15 @@ impl UpdateProgress {
             return SlotPhase::Replacing;
         };
         let is_failed = |task: &&&Task| {
-            let written_at = task.meta.as_ref().map_or(0, |meta| meta.updated_at);
             task.spec_version == self.latest_version
                 && has_failed(task, self.must_stay_up)
-                && written_at >= self.failures_since
+                && written_at(task) >= self.failures_since
         };
         if let Some(failed) = tasks.iter().find(is_failed) {
-            return SlotPhase::Failed(format!("replica {} {}", failed.slot, describe(failed)));
+            return SlotPhase::Failed {
+                reason: format!("replica {} {}", failed.slot, describe(failed)),
+                next_at: written_at(failed).saturating_add(pace.delay_ms),
+            };
         }
         let is_latest = latest_task.spec_version == self.latest_version;
         let is_taking_over = is_latest && has_predecessor(tasks);
@@ -152,8 +154,7 @@ impl UpdateProgress {
         let is_running = !is_stopping && latest_task.state() == TaskState::Running;
         // After a rollback, tasks that were never replaced are up to date again.
         if is_running && self.up_to_date.contains(&latest_task.spec_version) {
-            let written_at = latest_task.meta.as_ref().map_or(0, |meta| meta.updated_at);
-            let since = written_at.saturating_add(self.uptime_before_retry_ms(latest_task));
+            let since = written_at(latest_task).saturating_add(self.uptime_before_retry_ms(latest_task));
             let ready_at = since.saturating_add(pace.ready_after_ms);
             let proved_at = since.saturating_add(pace.proved_after_ms);
             let next_at = proved_at.saturating_add(pace.delay_ms);
@@ -171,7 +172,9 @@ impl UpdateProgress {
                 && !latest_task.is_live()
                 && restart::decide(latest_task, spec) == RestartDecision::Nothing;
             if is_final {
-                SlotPhase::Done
+                SlotPhase::Done {
+                    next_at: written_at(latest_task).saturating_add(pace.delay_ms),
+                }
             } else {
                 SlotPhase::Replacing
             }
@@ -185,6 +188,10 @@ impl UpdateProgress {
             SlotPhase::Moving
         }
     }
+}
+
+fn written_at(task: &Task) -> i64 {
+    task.meta.as_ref().map_or(0, |meta| meta.updated_at)
 }
 
 /// Returns whether a task other than the slot's latest one may still be running.
