@@ -215,7 +215,7 @@ pub(crate) const UPDATE: &[SchemaKey<UpdatePolicy>] = &[
         .note("0: all at once"),
     SchemaKey::field("delay", Time(|object| &mut object.delay_ms)),
     SchemaKey::<UpdatePolicy>::field("order", Order(|object| &mut object.start_first))
-        .note("stop-first or start-first; always stop-first with a writable volume or max_replicas_per_node"),
+        .note("stop-first or start-first; always stop-first with a writable volume, the host network or max_replicas_per_node"),
     SchemaKey::<UpdatePolicy>::field(
         "failure_action",
         Word(FAILURE_ACTION, |object| &mut object.failure_action),

@@ -494,10 +494,12 @@ fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wir
 }
 
 /// Returns whether an update starts a new task before it stops the old one. Returns `false` if both tasks
-/// would write to one volume, or if the service is global or has a per-node replica limit.
+/// would write to one volume, or if the service is global or has a per-node replica limit. Also on the host network, where
+/// the old task could answer the new one's health check.
 pub(crate) fn starts_first(state: &State, spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
     policy.start_first
         && !update::writes_volume(state, spec)
         && !spec.global
+        && !spec.host_network
         && spec.max_replicas_per_node == 0
 }

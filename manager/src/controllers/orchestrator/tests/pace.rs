@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use bulkhead_proto::wire::{
-    Cluster, FailureAction, HealthCheck, RestartCondition, RestartPolicy, RevisionState, ServiceSpec,
-    StackRevision, Task, TaskState, TaskStatus, UpdatePolicy, UpdateState,
+    Cluster, DesiredState, FailureAction, HealthCheck, RestartCondition, RestartPolicy, RevisionState,
+    ServiceSpec, StackRevision, Task, TaskState, TaskStatus, UpdatePolicy, UpdateState,
 };
 use proptest::prelude::*;
 
@@ -226,6 +226,26 @@ fn delay_also_follows_a_replica_that_keeps_failing_or_has_completed() {
             cluster.settle();
         }
         assert_eq!(cluster.now_ms - started_at, DELAY_MS, "{exit:?}");
+    }
+}
+
+#[test]
+fn old_task_on_the_host_network_cannot_answer_the_check_of_its_replacement() {
+    for (host_network, expected) in [(false, DesiredState::Running), (true, DesiredState::Ready)] {
+        let policy = UpdatePolicy {
+            start_first: true,
+            ..Default::default()
+        };
+        let mut cluster = updating(
+            2,
+            ServiceSpec {
+                host_network,
+                ..new_spec(1, true, policy)
+            },
+        );
+        cluster.settle();
+        let replacement = cluster.latest_task(1);
+        assert_eq!((replacement.spec_version, replacement.desired()), (2, expected));
     }
 }
 
