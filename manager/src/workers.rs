@@ -35,6 +35,7 @@ pub(crate) mod sites;
 mod stack_shares;
 pub(crate) mod trust_metadata;
 
+pub(crate) use heartbeats::ReportTimes;
 pub use heartbeats::WorkerHeartbeats;
 pub use reports::{StatusReportCommitter, StatusReportSender, reports};
 pub(crate) use sessions::SessionEntry;

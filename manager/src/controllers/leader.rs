@@ -35,6 +35,7 @@ use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries;
 use crate::replication::proposer::ProposeError;
 use crate::ticker::aligned_interval;
+use crate::workers::ReportTimes;
 use crate::workers::liveness::{FailureDetector, LivenessVerdict, plan_node_status};
 
 /// Interval between worker liveness checks. Adds to the time until a lost worker's tasks are rescheduled.
@@ -71,12 +72,13 @@ pub async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
             let context = &*context;
             let leader = LeaderLoop { context, term };
             let checks = watch::Sender::default();
+            let report_times = watch::Sender::new(leader.report_times());
             // Liveness checks run concurrently with planning, so that a large pass does not delay them. This
             // returns only if the replica stops.
             tokio::select! {
                 biased; // keeps simulations deterministic
-                () = leader.run_liveness_loop() => {}
-                () = leader.run_planning_loop(checks.subscribe()) => {}
+                () = leader.run_liveness_loop(&report_times) => {}
+                () = leader.run_planning_loop(checks.subscribe(), report_times.subscribe()) => {}
                 () = response_monitor::run(context, &checks) => {}
             }
         };
@@ -100,8 +102,20 @@ struct LeaderLoop<'a> {
 struct ProposalFailedError;
 
 impl LeaderLoop<'_> {
+    fn report_times(&self) -> ReportTimes {
+        let context = self.context;
+        let state = context.replica.state();
+        let live = state.nodes().filter(|node| queries::is_live(node));
+        context.heartbeats.report_times(
+            live,
+            context.replica.member(),
+            context.clock.monotonic(),
+            context.now_ms(),
+        )
+    }
+
     /// Periodically checks worker heartbeats, and commits status changes (ready, suspect or down).
-    async fn run_liveness_loop(&self) {
+    async fn run_liveness_loop(&self, report_times: &watch::Sender<ReportTimes>) {
         let context = self.context;
         // A stale manager closes its streams after this grace period, so after a longer outage no worker has
         // a session.
@@ -113,7 +127,10 @@ impl LeaderLoop<'_> {
         let mut was_frozen = false;
         let mut ticks = aligned_interval(LIVENESS_CHECK_INTERVAL, &context.replica);
         loop {
+            // The interval gives the reports that preceded a heartbeat time to commit.
+            let heard = self.report_times();
             ticks.tick().await;
+            report_times.send_replace(heard);
             let span = reconcile_span("liveness", Some(self.term));
             let now = context.clock.monotonic();
             let state = context.replica.state();
@@ -145,7 +162,12 @@ impl LeaderLoop<'_> {
         }
     }
 
-    async fn run_planning_loop(&self, mut checks: watch::Receiver<ResponseChecks>) {
+    async fn run_planning_loop(
+        &self,
+        mut checks: watch::Receiver<ResponseChecks>,
+        mut report_times: watch::Receiver<ReportTimes>,
+    ) {
+        report_times.mark_changed();
         let mut applied = self.context.replica.applied();
         // The first pass scans the whole state, and must not block the new leader's heartbeats.
         let state = self.context.replica.state();
@@ -158,6 +180,9 @@ impl LeaderLoop<'_> {
             let span = reconcile_span("orchestration", Some(self.term));
             if checks.borrow_and_update().has_changed() {
                 queue.set_response_checks(checks.borrow().clone());
+            }
+            if report_times.borrow_and_update().has_changed() {
+                queue.set_report_times(report_times.borrow().clone());
             }
             let passed = self.pass(&mut queue).instrument(span).await;
             let duration = self.context.clock.monotonic().saturating_sub(started);

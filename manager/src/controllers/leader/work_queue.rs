@@ -24,6 +24,7 @@ use crate::plan::ControllerPlan;
 use crate::queries::is_update_in_progress;
 use crate::volumes;
 use crate::wall_clock::ObservedTime;
+use crate::workers::ReportTimes;
 
 /// Maximum number of steps (atomic groups of changes) that one reconciliation pass collects before it defers
 /// the remaining services. It limits the pass's memory use and how long the pass blocks the leader's loop.
@@ -50,6 +51,7 @@ pub struct WorkQueue {
     /// The progress of the rolling updates, as of each service's last plan.
     updates: BTreeMap<ObjectKey, UpdateProgress>,
     response_checks: ResponseChecks,
+    report_times: ReportTimes,
     next_sweep_ms: i64,
     /// The time at which to examine the deployments of stacks again, if one is in progress.
     next_deployment_ms: Option<i64>,
@@ -113,6 +115,11 @@ impl WorkQueue {
         self.response_checks = checks;
     }
 
+    /// Replaces the times up to which the workers have reported. An update that waits for one looks again by itself.
+    pub(crate) fn set_report_times(&mut self, times: ReportTimes) {
+        self.report_times = times;
+    }
+
     /// Reconciles the services that are marked as changed (dirty), and returns the changes to commit.
     pub fn plan(&mut self, now_ms: i64) -> ControllerPlan {
         for (service, _) in self.wake_times.extract_if(.., |_, at| *at <= now_ms) {
@@ -163,8 +170,15 @@ impl WorkQueue {
             are_addresses_due = are_addresses_due || addresses::is_waiting(&self.cache, service);
             let changed_slots = progress.is_some().then(|| dirty.clone());
             let check = self.response_checks.get(&key);
-            let mut service_plan =
-                orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, check, time);
+            let mut service_plan = orchestrator::plan(
+                &self.cache,
+                service,
+                &mut dirty,
+                &mut progress,
+                check,
+                &self.report_times,
+                time,
+            );
             service_plan.append(orchestrator::one_off::plan(&self.cache, service, now_ms));
             service_plan.append(volumes::anonymous::plan_records(state, service));
             // A pass that keeps the progress of an update depends on no other slots.

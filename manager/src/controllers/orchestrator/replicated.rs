@@ -32,6 +32,7 @@ use crate::queries::{is_update_fallible, is_update_in_progress};
 use crate::stack_limits::{self, ReturningSpecs};
 use crate::volumes::anonymous;
 use crate::wall_clock::ObservedTime;
+use crate::workers::ReportTimes;
 
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
 pub(super) type Slots<'a> = BTreeMap<u32, Vec<&'a wire::Task>>;
@@ -93,6 +94,7 @@ pub(crate) fn plan(
     dirty: &mut ReplicaSlotsToReconcile,
     progress: &mut Option<UpdateProgress>,
     check: Option<&ResponseCheck>,
+    report_times: &ReportTimes,
     time: ObservedTime,
 ) -> ControllerPlan {
     let known = progress.take().filter(|_| dirty.from().is_none());
@@ -107,7 +109,7 @@ pub(crate) fn plan(
     if !plan.steps.is_empty() {
         return plan; // the slots stay dirty, and the next pass sees them with these changes
     }
-    let Some(pass) = ReconcilePass::new(cache, service, check, time.now_ms) else {
+    let Some(pass) = ReconcilePass::new(cache, service, check, report_times, time.now_ms) else {
         *dirty = ReplicaSlotsToReconcile::default(); // the service has no spec
         return plan;
     };
@@ -178,6 +180,7 @@ impl<'a> ReconcilePass<'a> {
         cache: &'a SchedulerCache,
         service: &'a wire::Service,
         check: Option<&'a ResponseCheck>,
+        report_times: &ReportTimes,
         now_ms: i64,
     ) -> Option<Self> {
         let state = cache.state();
@@ -193,7 +196,7 @@ impl<'a> ReconcilePass<'a> {
             spec,
             policy: update::policy(service, spec),
             pace: UpdatePace::of(state, service, spec),
-            monitor: MonitorStatus::of(service, check, now_ms),
+            monitor: MonitorStatus::of(state, service, check, report_times, now_ms),
             rules: PlacementRules::of(state, service),
             up_to_date: OnceCell::new(),
             now_ms,

@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState};
+use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{State, current_spec};
 
 pub(crate) use self::pace::{UpdatePace, has_slot_identity, is_health_conclusive, writes_volume};
@@ -25,13 +25,14 @@ use self::progress::SlotPhase;
 pub(crate) use self::progress::UpdateProgress;
 use super::cron::DueCronRuns;
 use super::replicated::{Slots, can_overlap_when_moved};
+use crate::workers::ReportTimes;
 
 /// The message of an update that has completed without evidence about its responses.
 const NOT_COMPARED: &str = "the update had too few requests to compare the server errors of its versions";
 /// Maximum time by which `monitored_until` can lie ahead. It allows for a new leader whose clock is behind.
 const MAX_MONITORING_AHEAD_MS: i64 = 60_000;
-/// Time within which a working leader acts on a deadline.
-const MAX_LEADER_DELAY_MS: i64 = 1_000;
+/// Interval at which an update that waits for the reports of its nodes looks for them.
+const REPORT_POLL_INTERVAL_MS: i64 = 250;
 
 /// Returns the effective policy: the rollback policy during a rollback, if there is one, and otherwise the
 /// update policy.
@@ -94,15 +95,33 @@ pub(super) struct MonitorStatus<'a> {
     pub(super) passed_until: i64,
     failure: Option<&'a str>,
     lacks_requests: bool,
+    /// Whether the period after the update is over, but the report of a crash in it may still be on its way.
+    awaits_reports: bool,
 }
 
 impl<'a> MonitorStatus<'a> {
-    pub(super) fn of(service: &wire::Service, check: Option<&'a ResponseCheck>, now_ms: i64) -> Self {
+    pub(super) fn of(
+        state: &State,
+        service: &wire::Service,
+        check: Option<&'a ResponseCheck>,
+        report_times: &ReportTimes,
+        now_ms: i64,
+    ) -> Self {
         if !monitors_responses(service) {
+            let until = service.update.as_ref().map_or(0, |status| status.monitored_until);
+            let is_unreported = |task: &wire::Task| {
+                let node = NodeId::try_from(&task.node_id[..]).ok();
+                task.is_live()
+                    && node
+                        .and_then(|node| report_times.get(&node))
+                        .is_some_and(|at| *at < until)
+            };
             return Self {
                 passed_until: now_ms,
                 failure: None,
                 lacks_requests: false,
+                awaits_reports: (1..=now_ms).contains(&until)
+                    && crate::queries::replica_tasks(state, service).any(is_unreported),
             };
         }
         let latest_version = service.versions.last().map(|version| version.number);
@@ -112,6 +131,7 @@ impl<'a> MonitorStatus<'a> {
             passed_until: passed.map_or(i64::MIN, |check| check.started_at.min(now_ms)),
             failure: check.and_then(|check| check.failure.as_deref()),
             lacks_requests: check.is_some_and(|check| check.lacks_requests),
+            awaits_reports: false,
         }
     }
 }
@@ -226,7 +246,7 @@ pub(super) fn plan(
         return after_failure(reason.to_owned(), policy, &before, now_ms);
     }
     if before.monitored_until != 0 {
-        return keep_monitoring(before, now_ms);
+        return keep_monitoring(before, monitor, now_ms);
     }
     let mut outdated = stopped
         .into_iter()
@@ -278,19 +298,18 @@ pub(super) fn monitor_first_version(
     })
 }
 
-/// Waits for the end of the monitor period that follows an update, and then makes its result final. If that end
-/// has passed without a leader, the report of a crash may still be on its way, so the period is repeated once.
-fn keep_monitoring(mut ended: wire::UpdateStatus, now_ms: i64) -> UpdateDecision {
+/// Waits for the end of the monitor period that follows an update, and for the nodes' reports of that period. Then makes the
+/// update's result final.
+fn keep_monitoring(mut ended: wire::UpdateStatus, monitor: MonitorStatus<'_>, now_ms: i64) -> UpdateDecision {
     let until = std::mem::take(&mut ended.monitored_until);
-    let period_ms = millis(limits::UPDATE_MONITOR);
-    let is_first_period = until == ended.since.saturating_add(period_ms);
-    if is_first_period && now_ms.saturating_sub(until) > MAX_LEADER_DELAY_MS {
-        ended.monitored_until = now_ms.saturating_add(period_ms);
-    }
-    let remains = is_still_monitored(until, now_ms);
+    let wake_at_ms = if monitor.awaits_reports {
+        Some(now_ms.saturating_add(REPORT_POLL_INTERVAL_MS))
+    } else {
+        is_still_monitored(until, now_ms).then_some(until)
+    };
     UpdateDecision {
-        wake_at_ms: remains.then_some(until),
-        status: (!remains).then_some(ended),
+        wake_at_ms,
+        status: wake_at_ms.is_none().then_some(ended),
         ..UpdateDecision::default()
     }
 }

@@ -476,6 +476,7 @@ mod tests {
                 &mut ReplicaSlotsToReconcile::all(),
                 &mut None,
                 None,
+                &Default::default(),
                 ObservedTime::steady(NOW),
             );
             let mut services = plan

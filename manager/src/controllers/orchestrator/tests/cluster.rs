@@ -18,6 +18,7 @@ use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, written};
 use crate::queries::spec_of;
 use crate::wall_clock::ObservedTime;
+use crate::workers::ReportTimes;
 
 pub(super) const SERVICE: [u8; 16] = [9; 16];
 
@@ -163,6 +164,7 @@ impl TestCluster {
                 &mut ReplicaSlotsToReconcile::all(),
                 &mut None,
                 self.check.as_ref(),
+                &ReportTimes::new(),
                 ObservedTime::steady(self.now_ms),
             )
         });

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{
     Cluster, DesiredState, FailureAction, HealthCheck, RestartCondition, RestartPolicy, RevisionState,
     ServiceSpec, StackRevision, Task, TaskState, TaskStatus, UpdatePolicy, UpdateState,
@@ -101,13 +102,34 @@ fn replicas_with_an_identity_are_replaced_one_at_a_time() {
 
 #[test]
 fn any_leader_applies_the_failure_action_to_a_crash_in_the_rest_of_the_monitor_period() {
-    for (action, after_ms, expected) in [
-        (FailureAction::Unspecified, MONITOR_MS - 1, UpdateState::Paused),
-        (FailureAction::Rollback, MONITOR_MS - 1, UpdateState::RolledBack),
-        (FailureAction::Rollback, MONITOR_MS, UpdateState::Completed),
-        // The period has ended without a leader.
-        (FailureAction::Rollback, 2 * MONITOR_MS, UpdateState::RolledBack),
-        (FailureAction::Continue, 0, UpdateState::Completed),
+    // The failed task's node was last heard from at `heard_ms`, and its report arrives at `after_ms`.
+    for (action, heard_ms, after_ms, expected) in [
+        (FailureAction::Unspecified, 0, MONITOR_MS - 1, UpdateState::Paused),
+        (
+            FailureAction::Rollback,
+            0,
+            MONITOR_MS - 1,
+            UpdateState::RolledBack,
+        ),
+        (
+            FailureAction::Rollback,
+            MONITOR_MS,
+            MONITOR_MS,
+            UpdateState::Completed,
+        ),
+        (
+            FailureAction::Rollback,
+            MONITOR_MS - 1,
+            MONITOR_MS,
+            UpdateState::RolledBack,
+        ),
+        (
+            FailureAction::Rollback,
+            0,
+            100 * MONITOR_MS,
+            UpdateState::RolledBack,
+        ),
+        (FailureAction::Continue, 0, 0, UpdateState::Completed),
     ] {
         for has_new_leader in [false, true] {
             let policy = UpdatePolicy {
@@ -116,11 +138,16 @@ fn any_leader_applies_the_failure_action_to_a_crash_in_the_rest_of_the_monitor_p
             };
             let mut cluster = updating(2, new_spec(2, true, policy));
             complete(&mut cluster);
-            cluster.now_ms += after_ms;
-            cluster.settle();
             if has_new_leader {
                 cluster.queue = WorkQueue::default();
             }
+            let node = NodeId::try_from(&cluster.latest_task(2).node_id[..]).expect("placed");
+            cluster
+                .queue
+                .set_report_times([(node, cluster.now_ms + heard_ms)].into());
+            cluster.now_ms += after_ms;
+            cluster.settle();
+            cluster.queue.set_report_times([(node, i64::MAX)].into());
             cluster.observe(&cluster.latest_task(2), TaskState::Failed);
             cluster.run(40);
             let status = cluster
