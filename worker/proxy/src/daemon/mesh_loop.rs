@@ -50,6 +50,27 @@ pub(super) async fn run(mesh: Arc<ServiceMesh>, node: NodeId, listen_address: So
     let (mut last_sweep, mut last_validity_check) = (Instant::now(), Instant::now());
     loop {
         let now = table.borrow_and_update().clone();
+        // After an upgrade, other nodes wait in the backlog, and give up if the launcher or a manager is slow.
+        let accepts_tunnels =
+            now.runs_sites || now.local_tasks.values().any(|routes| now.accepts_inbound(routes));
+        if accepts_tunnels {
+            unbound.retain(|&address| match mesh.listeners.bind_tcp(address) {
+                Ok((listener, registration)) => {
+                    tokio::spawn(tunnel::serve(listener, mesh.clone()));
+                    // A draining proxy must not keep the port from its successor.
+                    let draining = mesh.listeners.draining.clone();
+                    tokio::spawn(async move {
+                        draining.cancelled().await;
+                        drop(registration);
+                    });
+                    false
+                }
+                Err(error) => {
+                    tracing::error!(%address, %error, "cannot listen for connections from other nodes; free the port or choose another with --mesh-port");
+                    true
+                }
+            });
+        }
         let mut retry = apply_table(&mesh, &now, &mut outbound).await.is_err();
         if last_sweep.elapsed() >= SWEEP_INTERVAL {
             mesh.collect_kernel_denials().await;
@@ -68,27 +89,7 @@ pub(super) async fn run(mesh: Arc<ServiceMesh>, node: NodeId, listen_address: So
                 retry = true;
             }
         }
-        let accepts_tunnels =
-            now.runs_sites || now.local_tasks.values().any(|routes| now.accepts_inbound(routes));
-        if !unbound.is_empty() && accepts_tunnels {
-            unbound.retain(|&address| match mesh.listeners.bind_tcp(address) {
-                Ok((listener, registration)) => {
-                    tokio::spawn(tunnel::serve(listener, mesh.clone()));
-                    // A draining proxy must not keep the port from its successor.
-                    let draining = mesh.listeners.draining.clone();
-                    tokio::spawn(async move {
-                        draining.cancelled().await;
-                        drop(registration);
-                    });
-                    false
-                }
-                Err(error) => {
-                    tracing::error!(%address, %error, "cannot listen for connections from other nodes; free the port or choose another with --mesh-port");
-                    true
-                }
-            });
-            retry |= !unbound.is_empty();
-        }
+        retry |= accepts_tunnels && !unbound.is_empty();
         let has_routes = now.has_remote_ingress() || !now.local_tasks.is_empty();
         let wake = next_wake_time(Instant::now(), retry, has_routes, mesh.identities.next_renewal());
         let has_invalid_certificate = async {
@@ -225,6 +226,47 @@ pub(crate) async fn obtain_certificates(mesh: &ServiceMesh, node: NodeId) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::budget::testing::large_budget;
+    use crate::forward_proxy::ForwardProxy;
+    use crate::ipc::WorkerClient;
+    use crate::routing_table::TaskRoutes;
+    use crate::threads::ForwardingThreads;
+    use bulkhead_launcher_client::LauncherConnection;
+    use bulkhead_proto::ClusterId;
+    use futures::FutureExt as _;
+    use std::net::{TcpListener, TcpStream};
+
+    #[tokio::test]
+    async fn tunnels_are_accepted_before_the_launcher_has_responded() {
+        let launcher = LauncherConnection::in_process(|calls, _events| async move {
+            let _unanswered = calls;
+            std::future::pending().await
+        });
+        tokio::spawn(launcher.driver);
+        let mesh = ServiceMesh::new(
+            launcher.runtime,
+            ClusterId::from_bytes([5; 16]),
+            WorkerClient::new().0,
+            ForwardProxy::default(),
+            large_budget().limiter,
+            ForwardingThreads::current(),
+        );
+        let routes = TaskRoutes::new("web", &Default::default(), &Default::default());
+        mesh.table.send_replace(Arc::new(RoutingTable {
+            local_tasks: [(TaskId::from_bytes([1; 16]), routes)].into(),
+            runs_sites: true,
+            ..Default::default()
+        }));
+        // No other test binds this address, so the port is free there while it is reserved on 127.0.0.1.
+        let reserved = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let address = SocketAddr::from((
+            [127, 0, 74, 44],
+            reserved.local_addr().expect("an address").port(),
+        ));
+        let mut running = Box::pin(run(mesh, NodeId::from_bytes([2; 16]), address));
+        assert!(running.as_mut().now_or_never().is_none());
+        TcpStream::connect(address).expect("the proxy listens");
+    }
 
     #[test]
     fn proxy_timer_fires_at_the_earliest_deadline_without_busy_looping() {
