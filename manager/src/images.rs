@@ -4,6 +4,8 @@
 //! A blob is acknowledged to its sender once it is stored on this manager. An image is committed only when a
 //! majority of the managers hold all of its blobs. The copies to the others continue in the background. A manager that
 //! has missed a blob fetches it from a peer on first use, or when a node group replaces a manager.
+//!
+//! A stored blob is read again before it counts as a copy, or makes an upload unnecessary. Loading an image therefore repairs it.
 
 mod access;
 pub(crate) mod backup;
@@ -63,6 +65,15 @@ pub trait PeerManagerChannels: Send + Sync {
     fn others(&self) -> Vec<(MemberId, Channel)>;
 }
 
+/// What makes it unnecessary to fetch a blob.
+#[derive(Clone, Copy)]
+enum LocalCopy {
+    /// Any file. That suits a caller that reads the blob next, and so notices damage.
+    Present,
+    /// A file with the right content.
+    Intact,
+}
+
 /// The image store of one manager.
 #[derive(Clone)]
 pub struct ImageRegistry {
@@ -112,7 +123,7 @@ impl ImageRegistry {
     ) -> Result<ReplicateBlobResponse, Status> {
         let mut others = self.peers.others();
         others.sort_by_key(|(member, _)| *member != from);
-        self.fetch_from_peers(parse_digest(&request.digest)?, others)
+        self.fetch_from_peers(parse_digest(&request.digest)?, LocalCopy::Intact, others)
             .await?;
         Ok(ReplicateBlobResponse {})
     }
@@ -194,23 +205,38 @@ impl ImageRegistry {
 
     /// Ensures that the blob is stored locally, fetching it from a peer if needed.
     pub(crate) async fn ensure(&self, digest: Digest) -> Result<(), BlobError> {
-        if !self.may_use(digest) {
-            return Err(BlobError::NotFound(digest));
+        self.fetch_from_peers(digest, LocalCopy::Present, self.peers.others())
+            .await
+    }
+
+    /// Like [`Self::ensure`], and also replaces a damaged copy.
+    pub(crate) async fn ensure_intact(&self, digest: Digest) -> Result<(), BlobError> {
+        self.fetch_from_peers(digest, LocalCopy::Intact, self.peers.others())
+            .await
+    }
+
+    async fn has(&self, digest: Digest, copy: LocalCopy) -> bool {
+        match copy {
+            LocalCopy::Present => self.store.touch(digest).await.is_some(),
+            LocalCopy::Intact => self.store.verify(digest).await.is_some(),
         }
-        self.fetch_from_peers(digest, self.peers.others()).await
     }
 
     async fn fetch_from_peers(
         &self,
         digest: Digest,
+        unless: LocalCopy,
         others: Vec<(MemberId, Channel)>,
     ) -> Result<(), BlobError> {
-        if self.store.touch(digest).await.is_some() {
+        if !self.may_use(digest) {
+            return Err(BlobError::NotFound(digest));
+        }
+        if self.has(digest, unless).await {
             return Ok(());
         }
         let pull_lock = self.pull_lock(digest);
         let _guard = pull_lock.lock().await;
-        if self.store.touch(digest).await.is_some() {
+        if self.has(digest, unless).await {
             return Ok(());
         }
         for (member, channel) in others {
@@ -289,7 +315,7 @@ impl ImageRegistry {
         let others = &self.peers.others();
         let store_on = |member: u64, digest: Digest| async move {
             match others.iter().find(|(other, _)| other.0 == member) {
-                _ if member == own => self.ensure(digest).await.map_err(Status::from),
+                _ if member == own => self.ensure_intact(digest).await.map_err(Status::from),
                 Some((_, channel)) => copy(&[digest], channel.clone()).await,
                 None => Err(Status::unavailable(format!(
                     "Raft member {member} has no address"

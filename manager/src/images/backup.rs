@@ -108,7 +108,7 @@ impl BlobRestorer {
         match piece {
             BlobPiece::Start(digest, size) => {
                 self.finish_blob().await?;
-                if self.store.touch(digest).await != Some(size) {
+                if self.store.verify(digest).await != Some(size) {
                     self.incoming = Some(self.store.receive(digest, Some(size)).await?);
                 }
             }

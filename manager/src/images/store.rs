@@ -26,6 +26,8 @@ use super::blocking;
 
 /// Maximum number of blobs received concurrently. Each holds one chunk in memory and loads the disk.
 const MAX_CONCURRENT_RECEIVES: usize = 32;
+/// Maximum number of chunks that are read concurrently to verify blobs. A request of a few bytes can start a verification.
+const MAX_CONCURRENT_VERIFICATIONS: usize = 2;
 /// The store is short of space while less than one part in this many of its disk is free, within the two limits below.
 const HEADROOM_DIVISOR: u64 = 10;
 const MIN_HEADROOM_BYTES: u64 = 2 * limits::DISK_RESERVE_BYTES;
@@ -85,6 +87,7 @@ pub(super) struct BlobStore {
     incoming: PathBuf,
     next_file: AtomicU64,
     receiving: Arc<Semaphore>,
+    verifying: Semaphore,
     /// A lock that prevents garbage collection from checking a blob's modification time while that time is
     /// being refreshed.
     mtime_lock: Mutex<()>,
@@ -106,6 +109,7 @@ impl BlobStore {
             incoming: directory.join("incoming"),
             next_file: AtomicU64::new(0),
             receiving: Arc::new(Semaphore::new(MAX_CONCURRENT_RECEIVES)),
+            verifying: Semaphore::new(MAX_CONCURRENT_VERIFICATIONS),
             mtime_lock: Mutex::new(()),
             checksums: Mutex::default(),
             short_of_space: Notify::new(),
@@ -135,6 +139,24 @@ impl BlobStore {
             Some(file.metadata().ok()?.len())
         };
         blocking(touch).await
+    }
+
+    /// Like [`Self::touch`], but reads the whole blob, and returns `None` if it is damaged or unreadable.
+    pub(super) async fn verify(self: &Arc<Self>, digest: Digest) -> Option<u64> {
+        let size = self.touch(digest).await?;
+        let mut chunks = self.read(digest, 0).await.ok()?;
+        loop {
+            // A permit for each chunk, so that a large blob does not delay a small one.
+            let _permit = self.verifying.acquire().await;
+            match chunks.next().await {
+                Some(Ok(_)) => {}
+                Some(Err(_)) => {
+                    tracing::warn!(%digest, "this manager's copy of an image blob is damaged or unreadable");
+                    return None;
+                }
+                None => return Some(size),
+            }
+        }
     }
 
     /// Starts receiving a blob, waiting if too many are in progress. Without `size`, only the digest and the

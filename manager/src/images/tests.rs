@@ -448,6 +448,36 @@ async fn blobs_of_a_leaving_manager_are_copied_to_the_managers_that_stay() {
 }
 
 #[tokio::test]
+async fn damaged_copy_does_not_count_and_is_replaced() {
+    let (one, two) = (manager(), manager());
+    join(&one, 2, serve(&two).await);
+    join(&two, 1, serve(&one).await);
+    let digest = stored(&one.registry, b"hello").await;
+    let paths = [&one, &two].map(|manager| manager.directory.path().join("blobs/sha256").join(digest.hex()));
+    let contents = || {
+        paths
+            .each_ref()
+            .map(|path| std::fs::read_to_string(path).expect("stored"))
+    };
+    for damaged in ["hellO", "hell", "hello!", ""] {
+        for path in &paths {
+            std::fs::write(path, damaged).expect("written");
+        }
+        let probe = one.registry.push(push(digest, 5, &[])).await;
+        assert_eq!(probe.expect_err("damaged").code(), Grpc::NotFound);
+        stored(&one.registry, b"hello").await;
+        one.registry.replicate(&[digest]).await.expect("two of two");
+        assert_eq!(contents(), ["hello"; 2]);
+
+        std::fs::write(&paths[0], damaged).expect("written");
+        let (blobs, staying, leaving) = ([digest].into(), [1].into(), [2].into());
+        let copied = one.registry.copy_to_members(&blobs, 1, &staying, &leaving).await;
+        copied.expect("the leaving manager has it");
+        assert_eq!(contents(), ["hello"; 2]);
+    }
+}
+
+#[tokio::test]
 async fn corrupt_blob_from_peer_is_rejected() {
     let (one, corrupt_peer) = (manager(), manager());
     let digest = stored(&corrupt_peer.registry, b"hello").await;

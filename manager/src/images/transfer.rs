@@ -50,8 +50,8 @@ async fn next(
 pub(crate) type BlobStream = BoxStream<'static, Result<BlobChunk, Status>>;
 
 impl ImageRegistry {
-    /// Handles `Control.PushBlob`: stores the streamed blob unless it already exists. A header without data only asks
-    /// whether it does.
+    /// Handles `Control.PushBlob`: stores the streamed blob unless an intact copy exists. A header without data only asks
+    /// whether one does.
     pub(crate) async fn push(
         &self,
         mut parts: impl Stream<Item = Result<PushBlobRequest, Status>> + Send + Unpin,
@@ -62,7 +62,7 @@ impl ImageRegistry {
         let digest = parse_digest(&bytes)?;
         // The response must not reveal a blob that the user may not use, so such a blob is received again.
         let stored = if self.may_use(digest) {
-            self.store.touch(digest).await
+            self.store.verify(digest).await
         } else {
             None
         };

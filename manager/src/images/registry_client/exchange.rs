@@ -273,7 +273,7 @@ impl ImageTransfer {
 
     /// Fetches a blob from a peer or else from the registry, resuming interrupted downloads.
     async fn pull_blob(&self, digest: Digest, size: u64) -> Result<(), RemoteRegistryError> {
-        if self.local.ensure(digest).await.is_ok() {
+        if self.local.ensure_intact(digest).await.is_ok() {
             return Ok(());
         }
         let pull_lock = self.local.pull_lock(digest);

@@ -85,6 +85,10 @@ pub(crate) fn pull(
         if request.dry_run {
             return Ok((ChangeResponse::default(), digest));
         }
+        let import = || async {
+            let imported = while_allowed(check_sharing, Box::pin(exchange.import(&root))).await?;
+            imported.map_err(|error| transfer_error(&exchange, &request.stack, &name, error))
+        };
         // A copy of the cluster's image would only replace the tasks of the stack.
         let is_current = |image: &&Image| {
             let has_signatures = signatures.is_empty() || image.signatures == signatures;
@@ -93,16 +97,22 @@ pub(crate) fn pull(
         if state.named::<Image>(&stored_name).is_none()
             && let Some(image) = state.named::<Image>(&name).filter(is_current)
         {
+            let blobs = Vec::from_iter(crate::images::blobs(image).into_keys());
+            for &blob in &blobs {
+                if control.registry.ensure_intact(blob).await.is_err() {
+                    import().await?;
+                    break;
+                }
+            }
+            control.registry.replicate(&blobs).await?;
             let response = ChangeResponse {
                 id: image.id.clone(),
                 ..ChangeResponse::default()
             };
             return Ok((response, digest));
         }
-        let imported = while_allowed(check_sharing, Box::pin(exchange.import(&root))).await?;
         let create_request = CreateImageRequest {
-            architectures: imported
-                .map_err(|error| transfer_error(&exchange, &request.stack, &name, error))?,
+            architectures: import().await?,
             request_id: request.request_id,
             image_id: Vec::new(),
             name,
