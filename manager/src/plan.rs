@@ -1,8 +1,10 @@
 //! Plans and their steps. A step is a set of changes that are committed together, with the preconditions
 //! under which they hold.
 
-use bulkhead_proto::wire;
+use std::collections::BTreeMap;
+
 use bulkhead_proto::wire::change::Change as Step;
+use bulkhead_proto::{TaskId, wire};
 use bulkhead_raft::state::{StateObject, create, delete, replace, unchanged};
 
 /// The changes to the cluster state that a controller, such as the scheduler, proposes in one iteration.
@@ -16,6 +18,8 @@ pub struct ControllerPlan {
     /// Whether some work did not fit into this plan. If so, the controller plans again once this plan is
     /// committed.
     pub is_partial: bool,
+    /// The tasks whose workers must confirm that they have stayed up until these times, in Unix milliseconds.
+    pub unconfirmed: BTreeMap<TaskId, i64>,
 }
 
 /// Changes that are committed atomically.
@@ -39,6 +43,7 @@ impl ControllerPlan {
     /// Merges another plan into this one.
     pub fn append(&mut self, other: ControllerPlan) {
         self.steps.extend(other.steps);
+        self.unconfirmed.extend(other.unconfirmed);
         self.is_partial |= other.is_partial;
         other.wake_at_ms.into_iter().for_each(|at| self.wake_at(at));
     }

@@ -34,8 +34,8 @@ pub(crate) mod site_reports;
 pub(crate) mod sites;
 mod stack_shares;
 pub(crate) mod trust_metadata;
+pub(crate) mod uptime;
 
-pub(crate) use heartbeats::ReportTimes;
 pub use heartbeats::WorkerHeartbeats;
 pub use reports::{StatusReportCommitter, StatusReportSender, reports};
 pub(crate) use sessions::SessionEntry;

@@ -136,7 +136,8 @@ pub enum GatedFeature {
     StackRevisions,
     /// The fields `UpdateStatus.is_requested_rollback` and `started_at`.
     UpdateOrigins,
-    /// The fields `UpdateStatus.monitored_until`, `has_failed_late` and `StackRevision.monitored_until`.
+    /// The fields `UpdateStatus.monitored_until`, `has_failed_late` and `StackRevision.monitored_until`, and the query
+    /// `NodeQuery.uptime`.
     LateMonitoring,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
     AuditArchive,

@@ -621,6 +621,11 @@ impl wire::UpdatePolicy {
             configured => std::time::Duration::from_millis(configured),
         }
     }
+
+    /// Returns `false` if the user has turned monitoring off. A period of zero is stored as 1 ms.
+    pub fn has_monitor_period(&self) -> bool {
+        self.monitor_ms != 1
+    }
 }
 
 /// Returns the service's current spec.

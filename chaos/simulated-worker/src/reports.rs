@@ -7,8 +7,8 @@ use bulkhead_proto::usage::{HISTORY_INTERVAL_MS, history_time};
 use bulkhead_proto::wire::node_query::Query;
 use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::{
-    DaemonLog, FaultReport, GetDaemonLogsResponse, NodeUsage, RouteReadiness, SiteReport, TaskUsage, Usage,
-    UsageQuery, UsageReport,
+    DaemonLog, FaultReport, GetDaemonLogsResponse, NodeUsage, RouteReadiness, SiteReport, TaskUsage,
+    UptimeReport, Usage, UsageQuery, UsageReport,
 };
 
 use super::RESOURCES;
@@ -27,6 +27,9 @@ pub(crate) fn respond(query: &Query, name: &str, now_ms: i64) -> Report {
             open_ports: query.ports.clone(),
             readiness: RouteReadiness::Served.into(),
             ..Default::default()
+        }),
+        Query::Uptime(query) => Report::Uptime(UptimeReport {
+            task_ids: query.runs.iter().map(|run| run.task_id.clone()).collect(),
         }),
         Query::Fault(_) => Report::Fault(FaultReport::default()),
         Query::Metrics(_) => {

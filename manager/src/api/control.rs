@@ -37,6 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::ConnectInfo;
+use bulkhead_platform::fair_share::SharedBudget;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
 use bulkhead_proto::permission::Permission;
@@ -57,7 +58,7 @@ use self::images::{pull, registries, trust};
 use self::nodes::{join_tokens, providers};
 use self::observability::{audit, status, traffic, usage};
 use self::storage::volumes;
-use self::workloads::{configs, logs, progress, rebalance, secrets, services, tasks};
+use self::workloads::{configs, logs, rebalance, secrets, services, tasks};
 use crate::auth::authz::Principal;
 use crate::auth::visibility;
 use crate::ca::{self, ClusterCa};
@@ -89,6 +90,8 @@ pub(crate) struct ControlService {
     pub(crate) write_turns: Arc<write_turns::WriteTurns>,
     /// The CPU time for the requests of users, who take turns to plan and to scan the cluster state.
     pub(crate) cpu: Arc<CpuBudget>,
+    /// The requests that wait for workers to confirm that their tasks are up.
+    pub(crate) confirmations: SharedBudget,
     /// The limits on the writes that providers cause.
     pub(crate) provider_limits: Arc<providers::ProviderRateLimits>,
     /// When this manager has first issued the join token of each instance.
@@ -614,11 +617,7 @@ impl Service for ControlService {
         request: Request<wire::GetServiceProgressRequest>,
     ) -> ControlResult<wire::ServiceProgress> {
         let (caller, request) = split(request)?;
-        progress::wait_for_commit(&self.context.replica, &request).await;
-        let scan = self.cpu.acquire(&caller.access).await;
-        let state = self.view(&caller);
-        let summary = scan.run(move || progress::summarize(&state, &request)).await;
-        summary.map(Response::new)
+        self.service_progress(&caller, request).await.map(Response::new)
     }
 
     async fn explain(&self, request: Request<wire::ExplainRequest>) -> ControlResult<wire::ExplainResponse> {

@@ -6,6 +6,7 @@
 
 mod batch;
 mod maintenance;
+mod uptime_checks;
 mod work_queue;
 
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{NodeStatus, RejectionCode};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::State;
-use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -29,13 +30,13 @@ pub use batch::pack;
 pub(crate) use maintenance::run_maintenance;
 pub use work_queue::WorkQueue;
 
+use self::uptime_checks::UptimeChecks;
 use crate::context::ManagerContext;
 use crate::controllers::response_monitor::{self, ResponseChecks};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries;
 use crate::replication::proposer::ProposeError;
 use crate::ticker::aligned_interval;
-use crate::workers::ReportTimes;
 use crate::workers::liveness::{FailureDetector, LivenessVerdict, plan_node_status};
 
 /// Interval between worker liveness checks. Adds to the time until a lost worker's tasks are rescheduled.
@@ -69,16 +70,16 @@ pub async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
                 raft.term = term,
                 "this manager is the leader and starts reconciling and scheduling"
             );
+            let uptimes = UptimeChecks::new(context.clone());
             let context = &*context;
             let leader = LeaderLoop { context, term };
             let checks = watch::Sender::default();
-            let report_times = watch::Sender::new(leader.report_times());
             // Liveness checks run concurrently with planning, so that a large pass does not delay them. This
             // returns only if the replica stops.
             tokio::select! {
                 biased; // keeps simulations deterministic
-                () = leader.run_liveness_loop(&report_times) => {}
-                () = leader.run_planning_loop(checks.subscribe(), report_times.subscribe()) => {}
+                () = leader.run_liveness_loop() => {}
+                () = leader.run_planning_loop(checks.subscribe(), uptimes) => {}
                 () = response_monitor::run(context, &checks) => {}
             }
         };
@@ -102,20 +103,8 @@ struct LeaderLoop<'a> {
 struct ProposalFailedError;
 
 impl LeaderLoop<'_> {
-    fn report_times(&self) -> ReportTimes {
-        let context = self.context;
-        let state = context.replica.state();
-        let live = state.nodes().filter(|node| queries::is_live(node));
-        context.heartbeats.report_times(
-            live,
-            context.replica.member(),
-            context.clock.monotonic(),
-            context.now_ms(),
-        )
-    }
-
     /// Periodically checks worker heartbeats, and commits status changes (ready, suspect or down).
-    async fn run_liveness_loop(&self, report_times: &watch::Sender<ReportTimes>) {
+    async fn run_liveness_loop(&self) {
         let context = self.context;
         // A stale manager closes its streams after this grace period, so after a longer outage no worker has
         // a session.
@@ -127,10 +116,7 @@ impl LeaderLoop<'_> {
         let mut was_frozen = false;
         let mut ticks = aligned_interval(LIVENESS_CHECK_INTERVAL, &context.replica);
         loop {
-            // The interval gives the reports that preceded a heartbeat time to commit.
-            let heard = self.report_times();
             ticks.tick().await;
-            report_times.send_replace(heard);
             let span = reconcile_span("liveness", Some(self.term));
             let now = context.clock.monotonic();
             let state = context.replica.state();
@@ -165,9 +151,8 @@ impl LeaderLoop<'_> {
     async fn run_planning_loop(
         &self,
         mut checks: watch::Receiver<ResponseChecks>,
-        mut report_times: watch::Receiver<ReportTimes>,
+        mut uptimes: UptimeChecks,
     ) {
-        report_times.mark_changed();
         let mut applied = self.context.replica.applied();
         // The first pass scans the whole state, and must not block the new leader's heartbeats.
         let state = self.context.replica.state();
@@ -181,10 +166,10 @@ impl LeaderLoop<'_> {
             if checks.borrow_and_update().has_changed() {
                 queue.set_response_checks(checks.borrow().clone());
             }
-            if report_times.borrow_and_update().has_changed() {
-                queue.set_report_times(report_times.borrow().clone());
+            while let Some(Some(confirmed)) = uptimes.next().now_or_never() {
+                queue.confirm(confirmed);
             }
-            let passed = self.pass(&mut queue).instrument(span).await;
+            let passed = self.pass(&mut queue, &mut uptimes).instrument(span).await;
             let duration = self.context.clock.monotonic().saturating_sub(started);
             self.context.metrics.record_pass(duration);
             match passed {
@@ -203,6 +188,7 @@ impl LeaderLoop<'_> {
                     biased;
                     changed = applied.changed() => if changed.is_err() { return },
                     Ok(()) = checks.changed() => checks.mark_changed(),
+                    Some(confirmed) = uptimes.next() => queue.confirm(confirmed),
                     () = sleep(Duration::from_millis(wait).min(MAX_SLEEP)) => {}
                 }
             }
@@ -210,11 +196,17 @@ impl LeaderLoop<'_> {
     }
 
     /// Runs one iteration of the leader's control loop: reconciles the services' tasks, then schedules them.
-    async fn pass(&self, queue: &mut WorkQueue) -> Result<(), ProposalFailedError> {
+    async fn pass(
+        &self,
+        queue: &mut WorkQueue,
+        uptimes: &mut UptimeChecks,
+    ) -> Result<(), ProposalFailedError> {
         queue.follow(&self.context.replica.state());
         let time = self.context.observed_time();
         queue.set_steady_since(time.steady_since_ms);
-        self.propose(queue.plan(time.now_ms)).await?;
+        let mut plan = queue.plan(time.now_ms);
+        uptimes.start(queue.cache().state(), std::mem::take(&mut plan.unconfirmed));
+        self.propose(plan).await?;
         // Schedule the newly created tasks immediately.
         queue.follow(&self.context.replica.state());
         self.propose(queue.schedule(self.context.now_ms())).await

@@ -5,10 +5,12 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bulkhead_identity::{Identity, KeyError};
+use bulkhead_platform::fair_share::SharedBudget;
 use tonic::service::Routes;
 
 use super::environment::ManagerEnvironment;
 use super::task_group::BackgroundTaskSet;
+use crate::api::control::workloads::progress::MAX_CONFIRMING_REQUESTS;
 use crate::api::control::{self, ControlService};
 use crate::api::peer::PeerService;
 use crate::auth::audit;
@@ -138,6 +140,7 @@ impl ManagerComponents {
             signing_turn: Arc::default(),
             write_turns: Arc::default(),
             cpu: Arc::default(),
+            confirmations: SharedBudget::new(MAX_CONFIRMING_REQUESTS),
             provider_limits: Arc::default(),
             first_claims: Arc::default(),
             peers: self.peers.clone(),

@@ -300,7 +300,7 @@ fn failed_deployment_returns_port_443_from_its_new_service_to_the_restored_route
     );
     proxy.revisions[0].message = "it has failed".into();
     let mut state = cluster(vec![web, proxy], vec![running(1, 11, 1)]);
-    for step in deployment::plan(&state, &ControllerPlan::default(), 0).steps {
+    for step in deployment::plan(&state, &ControllerPlan::default(), &Default::default(), 0).steps {
         commit(&mut state, step.changes);
     }
     assert_eq!(routes(&state), ["a.test web 1:80"]);
@@ -333,7 +333,7 @@ fn deployment_with_a_closed_port_takes_no_requests_and_fails_after_the_timeout()
         (deadline_ms - 1, RevisionState::Unspecified),
         (deadline_ms, RevisionState::Failed),
     ] {
-        for step in deployment::plan(&state, &ControllerPlan::default(), now_ms).steps {
+        for step in deployment::plan(&state, &ControllerPlan::default(), &Default::default(), now_ms).steps {
             commit(&mut state, step.changes);
         }
         let new: &Service = state.named("new").expect("it exists");

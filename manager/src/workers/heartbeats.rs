@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use bulkhead_platform::environment::millis;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::NodeId;
-use bulkhead_proto::wire::Node;
 
 use super::liveness::FailureDetector;
 
@@ -20,9 +18,6 @@ const HEARTBEAT_RETENTION: Duration = Duration::from_secs(30);
 /// The time of each worker's last heartbeat, on this manager's monotonic clock. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct WorkerHeartbeats(Arc<Mutex<HeartbeatTable>>);
-
-/// For each worker that is not down, the time up to which its task status reports have arrived, in Unix milliseconds.
-pub(crate) type ReportTimes = BTreeMap<NodeId, i64>;
 
 #[derive(Debug, Default)]
 struct HeartbeatTable {
@@ -77,37 +72,6 @@ impl WorkerHeartbeats {
             .collect()
     }
 
-    /// Returns when each of the `workers` was last heard from by the manager that has its committed session, because any other
-    /// holds its reports back. This manager is the Raft member `own`, and the instant `now` is the Unix time `now_ms`.
-    pub(crate) fn report_times<'a>(
-        &self,
-        workers: impl Iterator<Item = &'a Node>,
-        own: u64,
-        now: Duration,
-        now_ms: i64,
-    ) -> ReportTimes {
-        let inner = self.inner();
-        let time_of = |worker: &Node| {
-            let node = NodeId::try_from(&worker.id[..]).ok()?;
-            let member = worker.session.as_ref()?.member_id;
-            let last_seen = if member == own {
-                inner.local.get(&node)
-            } else {
-                inner
-                    .reports
-                    .get(&member)
-                    .and_then(|report| report.last_seen.get(&node))
-            };
-            Some((
-                node,
-                last_seen.map_or(i64::MIN, |at| {
-                    now_ms.saturating_sub(millis(now.saturating_sub(*at)))
-                }),
-            ))
-        };
-        workers.filter_map(time_of).collect()
-    }
-
     /// Passes all known worker heartbeats to the leader's failure detector. Also tells the detector about
     /// managers that have stopped relaying their workers' heartbeats.
     pub(crate) fn feed(&self, liveness: &mut FailureDetector, now: Duration) {
@@ -136,7 +100,6 @@ impl WorkerHeartbeats {
 mod tests {
     use super::*;
     use crate::workers::liveness::LivenessVerdict;
-    use bulkhead_proto::wire::WorkerSession;
 
     const TIMEOUT: Duration = Duration::from_millis(2_500);
 
@@ -169,25 +132,6 @@ mod tests {
         heartbeats.record_report(7, [], at(1_400));
         assert_eq!(down(&heartbeats, &mut liveness, 2_300), []);
         assert_eq!(down(&heartbeats, &mut liveness, 2_500), [id(1), id(2)]);
-    }
-
-    #[test]
-    fn worker_has_reported_only_through_its_committed_session() {
-        let heartbeats = WorkerHeartbeats::default();
-        heartbeats.record(id(1), at(100));
-        heartbeats.record_report(7, [(id(1), Duration::from_millis(200))], at(500));
-        for (member_id, expected) in [(5, 9_100), (7, 9_300), (8, i64::MIN)] {
-            let worker = Node {
-                id: id(1).to_wire(),
-                session: Some(WorkerSession {
-                    member_id,
-                    ..Default::default()
-                }),
-                ..Default::default()
-            };
-            let times = heartbeats.report_times([&worker].into_iter(), 5, at(700), 9_700);
-            assert_eq!(times, [(id(1), expected)].into());
-        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Plans that are applied later, and the wait for a deployment.
 
-use std::fs;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use bulkhead_client::stack::{LoadOptions, LoadedStack, PlanOptions};
 use bulkhead_client::{Client, ClientConfig, Unattended};
@@ -267,6 +267,64 @@ fn crash_of_an_added_service_after_the_success_rolls_back_the_stack() {
             .then_some(())
             .ok_or(status)
     });
+}
+
+#[test]
+fn hung_worker_does_not_hide_a_crash_in_a_monitor_period() {
+    commands_fail_for_a_crash_while_stopped("bulkhead-worker");
+}
+
+#[test]
+fn hung_launcher_does_not_hide_a_crash_in_a_monitor_period() {
+    commands_fail_for_a_crash_while_stopped("bulkhead-launcher");
+}
+
+fn commands_fail_for_a_crash_while_stopped(binary: &str) {
+    const MONITOR: Duration = Duration::from_secs(8);
+    if !has_root() {
+        return;
+    }
+    let cluster = &TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    let create = "service create --restart-condition none --update-monitor";
+    cluster.ok(&format!("{create} 100ms --name updated web:1"));
+    let old = cluster.pids("updated");
+    let monitor = format!("{}s", MONITOR.as_secs());
+    write_stack(
+        cluster,
+        &format!("image: 'web:1', restart: 'no', deploy: {{update_config: {{monitor: {monitor}}}}}"),
+    );
+    let commands = [
+        format!("{create} {monitor} --name created web:1"),
+        format!("service update --update-monitor {monitor} --env-add V=2 updated"),
+        "stack deploy shop".to_owned(),
+    ];
+    let daemon = Pid::from_raw(cluster.pid("worker-1", binary));
+    let results = thread::scope(|scope| {
+        let running = commands.map(|command| scope.spawn(move || cluster.run(&command)));
+        let pids = ["created", "shop_web", "updated"].map(|service| {
+            eventually("the new task runs", || {
+                let exists = cluster.run(&format!("service inspect {service}")).code == 0;
+                let pids = exists.then(|| cluster.pids(service)).filter(|pids| *pids != old);
+                pids.and_then(|pids| pids.into_values().next())
+                    .ok_or_else(|| service.to_owned())
+            })
+        });
+        kill(daemon, Signal::SIGSTOP).expect("the daemon runs");
+        for pid in pids {
+            kill(Pid::from_raw(i32::try_from(pid).expect("a pid")), Signal::SIGKILL).expect("the task runs");
+        }
+        thread::sleep(MONITOR + Duration::from_secs(1));
+        kill(daemon, Signal::SIGCONT).expect("the daemon runs");
+        running.map(|command| command.join().expect("no panic"))
+    });
+    let report = results.each_ref().map(|result| result.describe()).join("\n");
+    assert!(
+        results
+            .iter()
+            .all(|result| result.code != 0 && result.err.contains("signal 9")),
+        "{report}"
+    );
 }
 
 #[test]

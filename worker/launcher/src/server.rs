@@ -432,6 +432,10 @@ impl LauncherServer {
                 Ok(None)
             }
             Request::List { after } => {
+                // The worker confirms with this list that a task is up, so it must have every exit that preceded the request.
+                if after.is_none() {
+                    self.poll_supervisors();
+                }
                 let rest = self.tasks.iter().filter(|(id, _)| Some(*id) > after.as_ref());
                 let (tasks, more) = page(rest.map(|(_, task)| task.status()));
                 Ok(Some(LauncherReply::Tasks { tasks, more }))

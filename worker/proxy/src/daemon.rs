@@ -477,7 +477,7 @@ fn report(state: &ProxyState, query: &Query) -> Option<Report> {
             }))
         }
         Query::Fault(order) => Some(Report::Fault(mesh.faults.inject(order.fault.as_ref()?))),
-        Query::Usage(_) => None,
+        Query::Usage(_) | Query::Uptime(_) => None,
     }
 }
 

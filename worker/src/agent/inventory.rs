@@ -1,4 +1,4 @@
-//! The agent's summary of the assigned tasks, which gives names and limits to their metrics.
+//! The agent's summary of the assigned tasks, which gives names and limits to their metrics, and tells which are up.
 
 use super::{AgentState, TaskAssignment};
 use bulkhead_proto::wire::{Resources, TaskState};
@@ -19,6 +19,7 @@ pub(crate) struct InventoryTask {
     pub(crate) service: String,
     pub(crate) slot: u32,
     pub(crate) state: TaskState,
+    pub(crate) is_unhealthy: bool,
     /// The fencing token, which is highest for the newest task of a slot.
     pub(crate) fence: u64,
     pub(crate) restarts: u32,
@@ -35,6 +36,10 @@ impl TaskInventory {
                 service: assignment.service_name.clone(),
                 slot: assignment.slot,
                 state: world.state_of(assignment.task),
+                is_unhealthy: world
+                    .observed
+                    .get(&assignment.task)
+                    .is_some_and(|status| status.interrupted),
                 fence: assignment.fence,
                 restarts: assignment.restarts.max(world.restarts_of(assignment.task)),
                 limit: assignment.spec.effective_limit(),
@@ -58,6 +63,14 @@ impl TaskInventory {
         if let Some(task) = self.tasks.get(&task) {
             *self.oom_kills.entry(task.service.clone()).or_default() += 1;
         }
+    }
+
+    /// Returns whether a task runs and is not unhealthy, and has had at most this many `restarts`.
+    pub(crate) fn is_up(&self, task: TaskId, restarts: u32) -> bool {
+        let task = self.tasks.get(&task);
+        task.is_some_and(|task| {
+            task.state == TaskState::Running && !task.is_unhealthy && task.restarts <= restarts
+        })
     }
 
     /// Returns the ids and names of the volumes of the running tasks. A shared volume appears once per task.

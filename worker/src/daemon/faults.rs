@@ -121,9 +121,14 @@ async fn send_to_proxy(
     match proxy_client::query(member, Query::Fault(order)).await {
         Some(Report::Fault(report)) => Ok(report),
         None if !needs_proxy => Ok(FaultReport::default()),
-        Some(Report::Usage(_) | Report::Metrics(_) | Report::DaemonLogs(_) | Report::Sites(_)) | None => {
-            Err("the proxy did not respond".to_owned())
-        }
+        Some(
+            Report::Usage(_)
+            | Report::Metrics(_)
+            | Report::DaemonLogs(_)
+            | Report::Sites(_)
+            | Report::Uptime(_),
+        )
+        | None => Err("the proxy did not respond".to_owned()),
     }
 }
 

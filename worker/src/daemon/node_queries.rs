@@ -16,9 +16,11 @@ use bulkhead_proto::wire::node_query::Query;
 use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::{
     DaemonLog, DaemonLogsQuery, GetDaemonLogsResponse, MetricsQuery, ProxyConfig, SiteQuery, SiteReport,
+    UptimeQuery, UptimeReport,
 };
 use bulkhead_proto::{TaskId, limits};
 use futures::StreamExt as _;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -84,10 +86,34 @@ impl NodeReporter {
             query @ Query::Sites(_) => proxy_client::query(&self.member, query)
                 .await
                 .ok_or_else(|| "its proxy did not respond".to_owned()),
+            Query::Uptime(query) => self.confirm_uptime(query).await.map(Report::Uptime),
             Query::Fault(order) => faults::inject(&self.member, &self.trust, order, self.needs_proxy())
                 .await
                 .map(Report::Fault),
         }
+    }
+
+    /// Returns the tasks of the query that are still up. It asks the launcher, because the agent may not have seen an exit yet.
+    async fn confirm_uptime(&self, query: UptimeQuery) -> Result<UptimeReport, String> {
+        let launched = self
+            .member
+            .node
+            .runtime
+            .tasks()
+            .await
+            .map_err(|error| error.to_string())?;
+        let alive = launched.iter().filter(|status| status.is_alive());
+        let alive: BTreeSet<TaskId> = alive
+            .filter_map(|status| status.task.as_str().parse().ok())
+            .collect();
+        let inventory = self.inventory.borrow();
+        let up = query.runs.into_iter().filter(|run| {
+            TaskId::try_from(&run.task_id[..])
+                .is_ok_and(|task| alive.contains(&task) && inventory.is_up(task, run.restarts))
+        });
+        Ok(UptimeReport {
+            task_ids: up.map(|run| run.task_id).collect(),
+        })
     }
 
     /// Returns the ports of the query on which one of its tasks accepts a connection.
@@ -125,9 +151,14 @@ impl NodeReporter {
         }
         let proxy_text = match proxy {
             Some(Report::Metrics(text)) => Some(text),
-            Some(Report::Usage(_) | Report::DaemonLogs(_) | Report::Sites(_) | Report::Fault(_)) | None => {
-                None
-            }
+            Some(
+                Report::Usage(_)
+                | Report::DaemonLogs(_)
+                | Report::Sites(_)
+                | Report::Uptime(_)
+                | Report::Fault(_),
+            )
+            | None => None,
         };
         let health = DaemonHealth {
             has_session: self.member.connected.borrow().is_some(),

@@ -81,6 +81,8 @@ struct Evaluation<'a> {
     /// One progress line for each listed replica, with the replica's number.
     lines: Vec<(u32, String)>,
     verdict: ConvergenceState<'a>,
+    /// Whether the replicas need no further wait. Their stack's revision still may.
+    is_finished: bool,
 }
 
 #[derive(Debug, PartialEq)]
@@ -112,8 +114,10 @@ struct ServiceWatcher {
     replicas: u32,
     /// The number of the newest spec, and the most replicas that have served with it at one time. It never decreases.
     most_settled: (u64, u32),
-    /// For each running task, the time at which it will have run long enough to count as stable.
-    stable_at: BTreeMap<Vec<u8>, Instant>,
+    /// For each running task and its restart count, the time at which it will have run long enough to count as stable.
+    stable_at: BTreeMap<(Vec<u8>, u32), Instant>,
+    /// The monitor period, while the workers have yet to confirm that the tasks have lasted it.
+    unconfirmed_period: Option<Duration>,
     /// The time at which the latest summary was evaluated.
     evaluated_at: Option<Instant>,
     /// What the caller has done to the service.
@@ -168,6 +172,11 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
         .any(&mut is_monitored);
     let line = |replica: &ReplicaProgress| (replica.slot, describe(replica, &spec, is_monitored(replica)));
     let lines = summary.replicas.iter().map(line).collect();
+    // An earlier command may have ended without a confirmation. In a revision, the leader makes up for that.
+    let may_be_repeated = seen.first_index.is_none() && seen.revision == 0 && spec.schedule.is_none();
+    if (!is_stable || may_be_repeated) && policy.is_some_and(|policy| policy.has_monitor_period()) {
+        seen.unconfirmed_period = Some(monitor);
+    }
     seen.first_index.get_or_insert(summary.index);
     seen.evaluated_at = Some(now);
     seen.index = summary.index;
@@ -211,7 +220,9 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
                 Some(failing) => ConvergenceState::Failing(failing),
                 // The global service's nodes have not been counted yet, or there are none.
                 None if spec.global && spec.replicas == 0 => ConvergenceState::Waiting { pending: Some(0) },
-                None if !is_stable || summary.has_surplus => ConvergenceState::Waiting { pending },
+                None if !is_stable || summary.has_surplus || summary.unconfirmed.is_some() => {
+                    ConvergenceState::Waiting { pending }
+                }
                 None if summary.settled == spec.replicas => ConvergenceState::Converged,
                 None if summary.settled.saturating_add(summary.postponed) == spec.replicas => {
                     ConvergenceState::Postponed
@@ -220,6 +231,7 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
             }
         }
     };
+    let is_finished = matches!(verdict, ConvergenceState::Converged | ConvergenceState::Postponed);
     let runs = seen.must_complete
         && summary
             .counts
@@ -235,7 +247,11 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
     } else {
         verdict
     };
-    Evaluation { lines, verdict }
+    Evaluation {
+        lines,
+        verdict,
+        is_finished,
+    }
 }
 
 /// Returns the progress line of a replica.
@@ -372,6 +388,12 @@ fn describe_delay(
     if service.is_held() {
         return None;
     }
+    if let Some(item) = &summary.unconfirmed {
+        let (slot, node) = (item.of::<Task>()?.slot, crash_loop::on_node(item));
+        return Some(format!(
+            "{name}.{slot}: the worker{node} has not confirmed that the task still runs"
+        ));
+    }
     let is_done = |replica: &ReplicaProgress| {
         let task = replica.task.as_ref().and_then(|item| item.of::<Task>());
         replica.is_current
@@ -445,7 +467,7 @@ async fn poll_all(
 pub async fn wait_until_removed(connection: &mut ApiConnection, id: &str) -> Result<(), ClientError> {
     let mut seen = ServiceWatcher::default();
     loop {
-        match seen.fetch(id, MAX_WAIT, connection).await {
+        match seen.fetch(id, MAX_WAIT, None, connection).await {
             Ok(summary) => seen.index = summary.index,
             Err(error) if error.code() == Code::NotFound => return Ok(()),
             Err(error) if error.code() == Code::Unsupported => return Err(error),
@@ -468,7 +490,10 @@ impl ServiceWatcher {
         let meta = task.meta.as_ref().filter(|_| self.first_index.is_none());
         let uptime_ms = meta.map_or(0, |meta| self.started_at_ms.saturating_sub(meta.updated_at));
         let remaining = monitor.saturating_sub(Duration::from_millis(u64::try_from(uptime_ms).unwrap_or(0)));
-        *self.stable_at.entry(task.id.clone()).or_insert(now + remaining)
+        *self
+            .stable_at
+            .entry((task.id.clone(), task.restarts))
+            .or_insert(now + remaining)
     }
 
     /// Returns how long a request may wait at `now`. The verdict can change without a commit, when a monitor
@@ -485,14 +510,18 @@ impl ServiceWatcher {
         waits.fold(MAX_WAIT, Duration::min)
     }
 
-    /// Fetches the service's summary after the next commit, or after `max_wait`.
+    /// Fetches the service's summary after the next commit, or after `max_wait`. With a monitor period in `confirm`, the workers
+    /// are asked whether the tasks are still up.
     async fn fetch(
         &self,
         service: &str,
         max_wait: Duration,
+        confirm: Option<Duration>,
         connection: &mut ApiConnection,
     ) -> Result<Box<ServiceProgress>, ClientError> {
+        let waited_ms = text::now_ms().abs_diff(self.started_at_ms);
         let request = GetServiceProgressRequest {
+            confirm_within_ms: confirm.map_or(0, |period| as_millis(period).saturating_add(waited_ms)),
             service: service.to_owned(),
             after: self.index,
             wait_ms: as_millis(max_wait),
@@ -512,20 +541,29 @@ impl ServiceWatcher {
         frontend: &mut dyn Frontend,
     ) -> Result<bool, ClientError> {
         let subject = format!("service {name}");
-        let summary = match self.fetch(name, max_wait, connection).await {
+        let summary = match self.fetch(name, max_wait, None, connection).await {
             Err(error) if self.is_pruned && error.code() == Code::NotFound => return Ok(true),
             summary => summary?,
         };
-        if let Some(service) = summary.service.as_ref().and_then(Service::of) {
-            Box::pin(check_revision(service, self.revision, connection, frontend)).await?;
-        }
+        Box::pin(check_revision(&summary, self.revision, connection, frontend)).await?;
         if self.is_pruned {
             self.index = summary.index;
             return Ok(false);
         }
         let now = Instant::now();
-        let current = evaluate(&summary, self, now);
-        self.delay = describe_delay(name, &summary, &current.lines, self.must_complete);
+        let confirmed;
+        let (mut summary, mut current) = (&summary, evaluate(&summary, self, now));
+        // The report of a crash may still be on its way.
+        if current.is_finished && self.unconfirmed_period.is_some() {
+            confirmed = self
+                .fetch(name, Duration::ZERO, self.unconfirmed_period, connection)
+                .await?;
+            Box::pin(check_revision(&confirmed, self.revision, connection, frontend)).await?;
+            (summary, current) = (&confirmed, evaluate(&confirmed, self, Instant::now()));
+            self.unconfirmed_period
+                .take_if(|_| current.is_finished && summary.postponed == 0);
+        }
+        self.delay = describe_delay(name, summary, &current.lines, self.must_complete);
         for (slot, line) in &current.lines {
             frontend.progress(&format!("{name}.{slot}"), line);
         }
@@ -562,7 +600,7 @@ impl ServiceWatcher {
                 return Ok(is_over);
             }
             ConvergenceState::Postponed => {
-                self.incomplete = Some(incomplete_update(name, &summary));
+                self.incomplete = Some(incomplete_update(name, summary));
                 return Ok(true);
             }
             ConvergenceState::Paused(reason) => {
@@ -619,11 +657,14 @@ impl ServiceWatcher {
 
 /// Fails if the revision `number` of the service's stack has failed or was superseded.
 async fn check_revision(
-    service: &Service,
+    summary: &ServiceProgress,
     number: u64,
     connection: &mut ApiConnection,
     frontend: &mut dyn Frontend,
 ) -> Result<(), ClientError> {
+    let Some(service) = summary.service.as_ref().and_then(Service::of) else {
+        return Ok(());
+    };
     let mut parts = service.revisions.iter();
     let Some(part) = parts.find(|part| number != 0 && part.number >= number) else {
         return Ok(());

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use bulkhead_proto::TaskId;
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::limits::MAX_SPEC_VERSIONS;
 use bulkhead_proto::wire::{
@@ -24,7 +25,7 @@ use crate::plan::ControllerPlan;
 use crate::queries::is_update_in_progress;
 use crate::volumes;
 use crate::wall_clock::ObservedTime;
-use crate::workers::ReportTimes;
+use crate::workers::uptime::Uptimes;
 
 /// Maximum number of steps (atomic groups of changes) that one reconciliation pass collects before it defers
 /// the remaining services. It limits the pass's memory use and how long the pass blocks the leader's loop.
@@ -51,7 +52,10 @@ pub struct WorkQueue {
     /// The progress of the rolling updates, as of each service's last plan.
     updates: BTreeMap<ObjectKey, UpdateProgress>,
     response_checks: ResponseChecks,
-    report_times: ReportTimes,
+    /// What the workers have confirmed about the tasks that have not changed since.
+    uptimes: Uptimes,
+    /// The services whose updates wait for a confirmation.
+    unconfirmed: BTreeSet<ObjectKey>,
     next_sweep_ms: i64,
     /// The time at which to examine the deployments of stacks again, if one is in progress.
     next_deployment_ms: Option<i64>,
@@ -95,9 +99,14 @@ impl WorkQueue {
 
     /// Advances the work queue to a newer cluster state, and records the work that the changes cause.
     pub fn follow(&mut self, state: &State) {
-        let changes = &mut self.changes;
-        self.cache
-            .follow(state.clone(), |difference| changes.record(state, difference));
+        self.cache.follow(state.clone(), |difference| {
+            self.changes.record(state, difference);
+            if let Some((Some(old), _)) = difference.of::<Task>()
+                && let Ok(task) = TaskId::try_from(&old.id[..])
+            {
+                self.uptimes.remove(&task);
+            }
+        });
     }
 
     /// Records since when the wall clock has run without a step. After a step, all deadlines are computed again.
@@ -115,9 +124,14 @@ impl WorkQueue {
         self.response_checks = checks;
     }
 
-    /// Replaces the times up to which the workers have reported. An update that waits for one looks again by itself.
-    pub(crate) fn set_report_times(&mut self, times: ReportTimes) {
-        self.report_times = times;
+    /// Records the result of an uptime check, which may be empty, and queues the updates and deployments that wait for one.
+    pub(crate) fn confirm(&mut self, mut confirmed: Uptimes) {
+        confirmed.retain(|task, _| self.cache.state().task(*task).is_some());
+        self.uptimes.extend(confirmed);
+        let waiting = std::mem::take(&mut self.unconfirmed);
+        self.wake_times
+            .extend(waiting.into_iter().map(|service| (service, 0)));
+        self.changes.deployments_changed |= self.next_deployment_ms.is_some();
     }
 
     /// Reconciles the services that are marked as changed (dirty), and returns the changes to commit.
@@ -176,7 +190,7 @@ impl WorkQueue {
                 &mut dirty,
                 &mut progress,
                 check,
-                &self.report_times,
+                &self.uptimes,
                 time,
             );
             service_plan.append(orchestrator::one_off::plan(&self.cache, service, now_ms));
@@ -184,6 +198,10 @@ impl WorkQueue {
             // A pass that keeps the progress of an update depends on no other slots.
             let retried = changed_slots.filter(|_| progress.is_some());
             self.updates.extend(progress.map(|progress| (key, progress)));
+            if !service_plan.unconfirmed.is_empty() {
+                self.unconfirmed.insert(key);
+                plan.unconfirmed.extend(service_plan.unconfirmed);
+            }
             // The service is planned again when its lease has changed.
             let steps = service_plan.steps.into_iter();
             plan.steps
@@ -209,9 +227,9 @@ impl WorkQueue {
         if std::mem::take(&mut self.changes.deployments_changed)
             || self.next_deployment_ms.is_some_and(is_due)
         {
-            let deployments = deployment::plan(state, &plan, now_ms);
-            self.next_deployment_ms = deployments.wake_at_ms;
-            plan.steps.extend(deployments.steps);
+            let mut deployments = deployment::plan(state, &plan, &self.uptimes, now_ms);
+            self.next_deployment_ms = deployments.wake_at_ms.take();
+            plan.append(deployments);
         }
         plan
     }
@@ -251,8 +269,12 @@ impl WorkQueue {
         times.fold(self.next_sweep_ms, i64::min)
     }
 
-    /// Returns the scheduler cache.
     #[cfg(test)]
+    pub(crate) fn uptimes(&self) -> &Uptimes {
+        &self.uptimes
+    }
+
+    /// Returns the scheduler cache.
     pub(crate) fn cache(&self) -> &SchedulerCache {
         &self.cache
     }

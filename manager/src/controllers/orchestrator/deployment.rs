@@ -7,6 +7,8 @@
 //! period after its success.
 //! See `docs/decisions/0085-a-deployment-is-one-unit.md`.
 
+mod confirmations;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_platform::environment::millis;
@@ -19,6 +21,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::{State, StateObject as _, replace};
 
+use self::confirmations::Confirmations;
 use super::replicated::check_rollback;
 use super::{revision, update};
 use crate::api::control::images::definitions::check_signed;
@@ -29,6 +32,7 @@ use crate::plan::{AtomicChangeSet, ControllerPlan, written};
 use crate::queries::{claims, replica_tasks};
 use crate::sites::target_ports;
 use crate::stack_limits::{self, ReturningSpecs};
+use crate::workers::uptime::Uptimes;
 
 /// Interval at which the leader examines a deployment that is in progress.
 pub(crate) const POLL_INTERVAL_MS: i64 = 100;
@@ -50,7 +54,12 @@ enum Stage {
 }
 
 /// Plans the next step of each deployment that is in progress. A service that `planned` writes waits for the next pass.
-pub(crate) fn plan(state: &State, planned: &ControllerPlan, now_ms: i64) -> ControllerPlan {
+pub(crate) fn plan(
+    state: &State,
+    planned: &ControllerPlan,
+    uptimes: &Uptimes,
+    now_ms: i64,
+) -> ControllerPlan {
     let open = state
         .services()
         .filter(|service| !service.removing && service.fallible_revision().is_some());
@@ -69,13 +78,15 @@ pub(crate) fn plan(state: &State, planned: &ControllerPlan, now_ms: i64) -> Cont
         .flat_map(|step| written::<Service>(&step.changes));
     let busy: BTreeSet<&[u8]> = busy.map(|service| &service.id[..]).collect();
     let mut plan = ControllerPlan::default();
+    let mut confirmations = Confirmations::new(state, uptimes, now_ms);
     for services in stacks.values() {
         plan.wake_at(now_ms.saturating_add(POLL_INTERVAL_MS));
-        let changes = advance(state, services, now_ms).into_iter();
+        let changes = advance(state, services, &mut confirmations, now_ms).into_iter();
         let changes = changes.filter(|(old, _)| !busy.contains(&old.id[..]));
         plan.steps
             .extend(changes.map(|(old, new)| AtomicChangeSet::replacing(old, new)));
     }
+    plan.unconfirmed = confirmations.missing;
     plan
 }
 
@@ -104,7 +115,12 @@ pub(crate) fn with_deferred_settings(service: &Service) -> Service {
 /// Returns the `services` of one stack that must change, each with its new value.
 ///
 /// A large stack may need several transactions. The result that one service has therefore decides for the others.
-fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(&'a Service, Service)> {
+fn advance<'a>(
+    state: &'a State,
+    services: &[&'a Service],
+    confirmations: &mut Confirmations<'_>,
+    now_ms: i64,
+) -> Vec<(&'a Service, Service)> {
     let latest = || services.iter().filter_map(|service| service.revisions.last());
     let number = latest().map(|part| part.number).max().unwrap_or(0);
     let open = services
@@ -131,11 +147,12 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
         None => 0,
     };
     let must_wait = prunes
-        && kept
-            .iter()
-            .any(|(service, _)| is_in_monitor_period(state, service, now_ms));
+        && kept.iter().any(|(service, part)| {
+            is_in_monitor_period(state, service, now_ms) || !confirmations.allow_pruning(service, part)
+        });
     let next = match ended {
-        None => check_members(&members, kept.len()).and_then(|()| examine(state, services, &kept, now_ms)),
+        None => check_members(&members, kept.len())
+            .and_then(|()| examine(state, services, &kept, confirmations, now_ms)),
         Some(part) if part.state() == RevisionState::Succeeded => Ok(Next::Succeed),
         Some(part) => Err(Failure {
             message: part.message.clone(),
@@ -302,14 +319,21 @@ fn examine(
     state: &State,
     services: &[&Service],
     members: &[(&Service, &StackRevision)],
+    confirmations: &mut Confirmations<'_>,
     now_ms: i64,
 ) -> Result<Next, Failure> {
     let mut stages: BTreeMap<Vec<u8>, Stage> = BTreeMap::new();
-    let mut stage = |service: &Service, index: u64| -> Result<Stage, Failure> {
+    let mut stage = |service: &Service, part: &StackRevision| -> Result<Stage, Failure> {
         if let Some(known) = stages.get(&service.id) {
             return Ok(*known);
         }
-        let found = stage_of(state, service, index, now_ms)?;
+        let mut found = stage_of(state, service, part.index, now_ms)?;
+        if found == Stage::Ready
+            && !relies_on_health(state, service)
+            && !confirmations.allow_progress(service, part)
+        {
+            found = Stage::Started;
+        }
         stages.insert(service.id.clone(), found);
         Ok(found)
     };
@@ -331,7 +355,7 @@ fn examine(
         } else {
             Stage::Ready
         };
-        is_done &= stage(service, part.index)? >= goal;
+        is_done &= stage(service, part)? >= goal;
         is_done &= part.is_held || has_open_ports(state, service, now_ms)?;
         let mut may_start = true;
         for (dependency, needed) in dependencies(state, service) {
@@ -341,7 +365,7 @@ fn examine(
             }
             // A service that has started may outlive its dependencies.
             if part.is_held || needed == Stage::Completed {
-                may_start &= stage(dependency, part.index)? >= needed;
+                may_start &= stage(dependency, part)? >= needed;
             }
         }
         is_done &= may_start;

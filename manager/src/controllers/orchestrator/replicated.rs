@@ -32,7 +32,7 @@ use crate::queries::{is_update_fallible, is_update_in_progress};
 use crate::stack_limits::{self, ReturningSpecs};
 use crate::volumes::anonymous;
 use crate::wall_clock::ObservedTime;
-use crate::workers::ReportTimes;
+use crate::workers::uptime::Uptimes;
 
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
 pub(super) type Slots<'a> = BTreeMap<u32, Vec<&'a wire::Task>>;
@@ -87,14 +87,15 @@ fn has_task_to_move(state: &State, slots: &Slots<'_>) -> bool {
 /// return, `dirty` holds the slots that did not fit in this plan.
 ///
 /// `progress` carries a rolling update from one pass to the next. Without it, the pass reads all slots of a
-/// service that is being updated. `check` is the latest comparison of that update's responses.
+/// service that is being updated. `check` is the latest comparison of that update's responses, and `uptimes` is what the
+/// workers have confirmed.
 pub(crate) fn plan(
     cache: &SchedulerCache,
     service: &wire::Service,
     dirty: &mut ReplicaSlotsToReconcile,
     progress: &mut Option<UpdateProgress>,
     check: Option<&ResponseCheck>,
-    report_times: &ReportTimes,
+    uptimes: &Uptimes,
     time: ObservedTime,
 ) -> ControllerPlan {
     let known = progress.take().filter(|_| dirty.from().is_none());
@@ -109,7 +110,7 @@ pub(crate) fn plan(
     if !plan.steps.is_empty() {
         return plan; // the slots stay dirty, and the next pass sees them with these changes
     }
-    let Some(pass) = ReconcilePass::new(cache, service, check, report_times, time.now_ms) else {
+    let Some(pass) = ReconcilePass::new(cache, service, check, uptimes, time.now_ms) else {
         *dirty = ReplicaSlotsToReconcile::default(); // the service has no spec
         return plan;
     };
@@ -180,7 +181,7 @@ impl<'a> ReconcilePass<'a> {
         cache: &'a SchedulerCache,
         service: &'a wire::Service,
         check: Option<&'a ResponseCheck>,
-        report_times: &ReportTimes,
+        uptimes: &'a Uptimes,
         now_ms: i64,
     ) -> Option<Self> {
         let state = cache.state();
@@ -196,7 +197,7 @@ impl<'a> ReconcilePass<'a> {
             spec,
             policy: update::policy(service, spec),
             pace: UpdatePace::of(state, service, spec),
-            monitor: MonitorStatus::of(state, service, check, report_times, now_ms),
+            monitor: MonitorStatus::of(state, service, check, uptimes, now_ms),
             rules: PlacementRules::of(state, service),
             up_to_date: OnceCell::new(),
             now_ms,
@@ -232,6 +233,7 @@ impl<'a> ReconcilePass<'a> {
             }
             None => UpdateDecision::default(),
         };
+        plan.unconfirmed = update.unconfirmed;
         let slots = &slots;
         let wakes = [update.wake_at_ms, self.next_takeover_at(slots)];
         wakes.into_iter().flatten().for_each(|at| plan.wake_at(at));
@@ -295,9 +297,12 @@ impl<'a> ReconcilePass<'a> {
                 {
                     None
                 }
-                Some(tasks) => {
-                    self.reconcile_slot(tasks, update.renew.contains(&slot), waiting.contains(&slot))
-                }
+                Some(tasks) => self.reconcile_slot(
+                    tasks,
+                    update.renew.contains(&slot),
+                    waiting.contains(&slot),
+                    &plan.unconfirmed,
+                ),
                 None if due.as_ref().is_some_and(|due| !due.should_start(None)) => None,
                 None => Some(self.fill_slot(slot)),
             };
@@ -367,7 +372,7 @@ impl<'a> ReconcilePass<'a> {
                 Some(NodeStatus::Suspect) => &[][..], // counts as in progress until the node is ready or down
                 Some(_) => continue,
             };
-            progress.observe(slot, tasks, self.spec, &self.pace, self.monitor.passed_until);
+            progress.observe(slot, tasks, self.spec, &self.pace, self.monitor);
         }
         let update = update::plan(
             self.service,

@@ -3,7 +3,8 @@
 //!
 //! The old task stops before the new one starts, unless the policy is start-first. The module `pace` decides for how long
 //! a slot is in progress, and how many may be. A task's uptime is measured from its record's last write, which uses a
-//! manager's clock and never a worker's. An update that has relied on health checks can still fail for one monitor period
+//! manager's clock and never a worker's, and counts once its worker has confirmed it.
+//! An update that has relied on health checks can still fail for one monitor period
 //! after it has completed. While an update is paused, the other slots keep their current spec, also when they restart.
 //!
 //! The update of a service with routes also fails if its new tasks respond with more server errors. The module
@@ -16,8 +17,8 @@ use std::collections::BTreeSet;
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState};
-use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{State, current_spec};
 
 pub(crate) use self::pace::{UpdatePace, has_slot_identity, is_health_conclusive, writes_volume};
@@ -25,14 +26,12 @@ use self::progress::SlotPhase;
 pub(crate) use self::progress::UpdateProgress;
 use super::cron::DueCronRuns;
 use super::replicated::{Slots, can_overlap_when_moved};
-use crate::workers::ReportTimes;
+use crate::workers::uptime::{self, ConfirmedUptimes, Uptimes};
 
 /// The message of an update that has completed without evidence about its responses.
 const NOT_COMPARED: &str = "the update had too few requests to compare the server errors of its versions";
 /// Maximum time by which `monitored_until` can lie ahead. It allows for a new leader whose clock is behind.
 const MAX_MONITORING_AHEAD_MS: i64 = 60_000;
-/// Interval at which an update that waits for the reports of its nodes looks for them.
-const REPORT_POLL_INTERVAL_MS: i64 = 250;
 
 /// Returns the effective policy: the rollback policy during a rollback, if there is one, and otherwise the
 /// update policy.
@@ -90,39 +89,32 @@ pub(crate) struct ResponseCheck {
 
 /// How far the new tasks of a service have been monitored.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct MonitorStatus<'a> {
+pub(crate) struct MonitorStatus<'a> {
     /// The monitor periods that end by this time, in Unix milliseconds, are over.
     pub(super) passed_until: i64,
     failure: Option<&'a str>,
     lacks_requests: bool,
-    /// Whether the period after the update is over, but the report of a crash in it may still be on its way.
-    awaits_reports: bool,
+    state: &'a State,
+    uptimes: ConfirmedUptimes<'a>,
 }
 
 impl<'a> MonitorStatus<'a> {
     pub(super) fn of(
-        state: &State,
+        state: &'a State,
         service: &wire::Service,
         check: Option<&'a ResponseCheck>,
-        report_times: &ReportTimes,
+        uptimes: &'a Uptimes,
         now_ms: i64,
     ) -> Self {
+        let unchecked = Self {
+            passed_until: now_ms,
+            failure: None,
+            lacks_requests: false,
+            state,
+            uptimes: ConfirmedUptimes::new(state, uptimes),
+        };
         if !monitors_responses(service) {
-            let until = service.update.as_ref().map_or(0, |status| status.monitored_until);
-            let is_unreported = |task: &wire::Task| {
-                let node = NodeId::try_from(&task.node_id[..]).ok();
-                task.is_live()
-                    && node
-                        .and_then(|node| report_times.get(&node))
-                        .is_some_and(|at| *at < until)
-            };
-            return Self {
-                passed_until: now_ms,
-                failure: None,
-                lacks_requests: false,
-                awaits_reports: (1..=now_ms).contains(&until)
-                    && crate::queries::replica_tasks(state, service).any(is_unreported),
-            };
+            return unchecked;
         }
         let latest_version = service.versions.last().map(|version| version.number);
         let check = check.filter(|check| Some(check.spec_version) == latest_version);
@@ -131,7 +123,7 @@ impl<'a> MonitorStatus<'a> {
             passed_until: passed.map_or(i64::MIN, |check| check.started_at.min(now_ms)),
             failure: check.and_then(|check| check.failure.as_deref()),
             lacks_requests: check.is_some_and(|check| check.lacks_requests),
-            awaits_reports: false,
+            ..unchecked
         }
     }
 }
@@ -176,6 +168,8 @@ pub(super) struct UpdateDecision {
     pub(super) wake_at_ms: Option<i64>,
     /// Whether to roll back to the previous spec.
     pub(super) roll_back: bool,
+    /// The uptimes that the update waits for the workers to confirm.
+    pub(super) unconfirmed: Uptimes,
 }
 
 /// Plans the update of a service that has a cron schedule. A new spec takes effect with the next run and replaces no
@@ -194,7 +188,7 @@ pub(super) fn plan_scheduled(
         renew: due_slots.map(|(slot, _)| *slot).collect(),
         status: is_new.then(|| status(UpdateState::Completed, String::new(), now_ms)),
         wake_at_ms: due.next_at,
-        roll_back: false,
+        ..UpdateDecision::default()
     }
 }
 
@@ -222,6 +216,10 @@ pub(super) fn plan(
             SlotPhase::Stopped => stopped.push(slot),
             SlotPhase::Moving => moving.push(slot),
             SlotPhase::Replacing => in_progress += 1,
+            SlotPhase::Unconfirmed { task, until } => {
+                update.unconfirmed.insert(*task, *until);
+                in_progress += 1;
+            }
             SlotPhase::Monitored { ready_at, proved_at } => {
                 // A deadline that has passed waits for the next check of the responses.
                 wakes.extend([*ready_at, *proved_at].into_iter().find(|at| *at > now_ms));
@@ -243,10 +241,13 @@ pub(super) fn plan(
         .filter(|_| !continues)
         .map(|reason| reason.as_str());
     if let Some(reason) = failed_replica.or(monitor.failure) {
-        return after_failure(reason.to_owned(), policy, &before, now_ms);
+        return UpdateDecision {
+            unconfirmed: update.unconfirmed,
+            ..after_failure(reason.to_owned(), policy, &before, now_ms)
+        };
     }
     if before.monitored_until != 0 {
-        return keep_monitoring(before, monitor, now_ms);
+        return keep_monitoring(service, before, monitor, now_ms);
     }
     let mut outdated = stopped
         .into_iter()
@@ -298,20 +299,36 @@ pub(super) fn monitor_first_version(
     })
 }
 
-/// Waits for the end of the monitor period that follows an update, and for the nodes' reports of that period. Then makes the
-/// update's result final.
-fn keep_monitoring(mut ended: wire::UpdateStatus, monitor: MonitorStatus<'_>, now_ms: i64) -> UpdateDecision {
+/// Waits for the end of the monitor period that follows an update, and for the confirmation of each node that is not down.
+/// Then makes the update's result final.
+fn keep_monitoring(
+    service: &wire::Service,
+    mut ended: wire::UpdateStatus,
+    monitor: MonitorStatus<'_>,
+    now_ms: i64,
+) -> UpdateDecision {
     let until = std::mem::take(&mut ended.monitored_until);
-    let wake_at_ms = if monitor.awaits_reports {
-        Some(now_ms.saturating_add(REPORT_POLL_INTERVAL_MS))
-    } else {
-        is_still_monitored(until, now_ms).then_some(until)
-    };
-    UpdateDecision {
-        wake_at_ms,
-        status: wake_at_ms.is_none().then_some(ended),
-        ..UpdateDecision::default()
+    let mut update = UpdateDecision::default();
+    if is_still_monitored(until, now_ms) {
+        update.wake_at_ms = Some(until);
+        return update;
     }
+    let latest_version = service.versions.last().map_or(0, |version| version.number);
+    let tasks = crate::queries::replica_tasks(monitor.state, service);
+    for task in tasks.filter(|task| task.is_serving() && task.spec_version == latest_version) {
+        // A worker without a manager restarts a task itself and reports no crash, so the new run gets a whole period.
+        let until = match task.status.as_ref().map_or(0, |status| status.restarts) {
+            0 => until,
+            _ => until.max(monitor_deadline(task, &UpdatePolicy::default())),
+        };
+        if is_still_monitored(until, now_ms) {
+            update.wake_at_ms = update.wake_at_ms.max(Some(until));
+        } else if !uptime::is_on_down_node(monitor.state, task) {
+            update.unconfirmed.extend(monitor.uptimes.missing(task, until));
+        }
+    }
+    update.status = (update.wake_at_ms.is_none() && update.unconfirmed.is_empty()).then_some(ended);
+    update
 }
 
 /// Returns whether the monitoring after a success lasts. An end that is too far away means that the clock was set back.

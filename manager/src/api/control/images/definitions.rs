@@ -434,7 +434,7 @@ mod tests {
                 ..UpdateStatus::default()
             });
             testing::commit(&mut state, vec![replace(service)]);
-            for step in deployment::plan(&state, &ControllerPlan::default(), NOW).steps {
+            for step in deployment::plan(&state, &ControllerPlan::default(), &Default::default(), NOW).steps {
                 testing::commit(&mut state, step.changes);
             }
             let service = state.by_id::<Service>(&id).expect("stored");

@@ -213,10 +213,9 @@ pub(crate) fn own_report(
             }],
             ..Default::default()
         })),
-        Some(Query::Usage(_) | Query::Sites(_) | Query::Fault(_)) | None => Err(check::invalid(
-            "query",
-            "a manager reports only its metrics and its logs",
-        )),
+        Some(Query::Usage(_) | Query::Sites(_) | Query::Uptime(_) | Query::Fault(_)) | None => Err(
+            check::invalid("query", "a manager reports only its metrics and its logs"),
+        ),
     }
 }
 
@@ -252,9 +251,11 @@ fn validate_metrics(report: Report) -> Result<String, String> {
             "its metrics exceed {} bytes",
             limits::MAX_NODE_METRICS_BYTES
         )),
-        Report::Usage(_) | Report::DaemonLogs(_) | Report::Sites(_) | Report::Fault(_) => {
-            Err("it sent a different report".to_owned())
-        }
+        Report::Usage(_)
+        | Report::DaemonLogs(_)
+        | Report::Sites(_)
+        | Report::Uptime(_)
+        | Report::Fault(_) => Err("it sent a different report".to_owned()),
     }
 }
 

@@ -86,9 +86,11 @@ async fn query(
     let report = timeout_at(deadline, service.context.query_worker(node, query)).await;
     match report.map_err(|_| "the worker did not respond in time")?? {
         Report::Usage(report) => Ok(report),
-        Report::Metrics(_) | Report::DaemonLogs(_) | Report::Sites(_) | Report::Fault(_) => {
-            Err("the worker sent another kind of report".into())
-        }
+        Report::Metrics(_)
+        | Report::DaemonLogs(_)
+        | Report::Sites(_)
+        | Report::Uptime(_)
+        | Report::Fault(_) => Err("the worker sent another kind of report".into()),
     }
 }
 

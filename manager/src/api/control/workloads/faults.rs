@@ -66,9 +66,11 @@ impl ControlService {
         let id = NodeId::try_from(&node.id[..]).map_err(|error| error.to_string())?;
         match self.context.query_worker(id, Query::Fault(order)).await? {
             Report::Fault(report) => Ok(report),
-            Report::Usage(_) | Report::Metrics(_) | Report::DaemonLogs(_) | Report::Sites(_) => {
-                Err("the worker sent another kind of report".into())
-            }
+            Report::Usage(_)
+            | Report::Metrics(_)
+            | Report::DaemonLogs(_)
+            | Report::Sites(_)
+            | Report::Uptime(_) => Err("the worker sent another kind of report".into()),
         }
     }
 }

@@ -14,31 +14,119 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::time::timeout;
 use tonic::Status;
 
+use crate::api::control::ControlService;
 use crate::api::control::list::{redacted, to_list_item};
 use crate::api::control::object::find;
+use crate::auth::authz::Principal;
 use crate::controllers::orchestrator::availability::postponing_node;
 use crate::controllers::orchestrator::{revision, update};
 use crate::health::replica::{CrashLoop, Replica};
+use crate::workers::node_query::MAX_CONCURRENT_QUERIES;
+use crate::workers::uptime::{ConfirmedUptimes, UptimeCheck, Uptimes, is_on_down_node};
 
 /// Maximum time for which a request is held. The caller was authorized when the request arrived.
 const MAX_WAIT: Duration = Duration::from_secs(1);
+/// Time limit for the workers' confirmations. A client waits 5 s for the response.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of requests that wait for the workers' confirmations, shared among the users.
+pub(crate) const MAX_CONFIRMING_REQUESTS: usize = 64;
 /// Maximum number of replicas that a summary lists. It only counts those of a larger service.
 const MAX_LISTED_REPLICAS: usize = 50;
 
+impl ControlService {
+    /// Handles `Control.GetServiceProgress`.
+    pub(crate) async fn service_progress(
+        &self,
+        caller: &Principal,
+        request: GetServiceProgressRequest,
+    ) -> Result<ServiceProgress, Status> {
+        wait_for_commit(&self.context.replica, &request).await;
+        let scan = self.cpu.acquire(&caller.access).await;
+        let (view, now_ms) = (self.view(caller), self.context.now_ms());
+        let state = view.clone();
+        let read = move || {
+            Ok((
+                summarize(&state, &request)?,
+                tasks_to_confirm(&state, &request, now_ms)?,
+            ))
+        };
+        let (mut summary, mut unconfirmed) = scan.run(read).await?;
+        if !unconfirmed.is_empty() {
+            let confirm = Box::pin(self.confirm_uptimes(caller, &view, &mut unconfirmed));
+            let _the_client_asks_again = timeout(CONFIRMATION_TIMEOUT, confirm).await;
+        }
+        for task in unconfirmed.into_keys().filter_map(|task| view.task(task)) {
+            add_unconfirmed(&view, task, &mut summary);
+        }
+        Ok(summary)
+    }
+
+    /// Removes from `unconfirmed` what the workers confirm.
+    async fn confirm_uptimes(&self, caller: &Principal, state: &State, unconfirmed: &mut Uptimes) {
+        let _lease = self.confirmations.acquire(&caller.actor).await;
+        let checks = UptimeCheck::by_node(state, unconfirmed.clone());
+        let checks = Vec::from_iter(
+            checks
+                .into_iter()
+                .map(|(node, check)| check.run(&self.context, node).boxed()),
+        );
+        let mut results = stream::iter(checks).buffer_unordered(MAX_CONCURRENT_QUERIES);
+        while let Some(confirmed) = results.next().await {
+            for task in confirmed.keys() {
+                unconfirmed.remove(task);
+            }
+        }
+    }
+}
+
+/// Returns the tasks that the request's `confirm_within_ms` selects.
+fn tasks_to_confirm(
+    state: &State,
+    request: &GetServiceProgressRequest,
+    now_ms: i64,
+) -> Result<Uptimes, Status> {
+    let nothing = Uptimes::new();
+    if request.confirm_within_ms == 0 {
+        return Ok(nothing);
+    }
+    let (service, state) = (find::<Service>(state, &request.service)?, state.unrestricted());
+    let since_ms = now_ms.saturating_sub_unsigned(request.confirm_within_ms);
+    let confirmed = ConfirmedUptimes::new(state, &nothing);
+    let is_recent = |task: &Task| task.meta.as_ref().is_some_and(|meta| meta.updated_at >= since_ms);
+    let current = revision::up_to_date_versions(service);
+    let settled = crate::queries::replica_tasks(state, service)
+        .filter(|task| task.is_serving() && current.contains(&task.spec_version));
+    let awaited = settled.filter(|task| is_recent(task) || !is_on_down_node(state, task));
+    Ok(awaited
+        .filter_map(|task| confirmed.missing(task, now_ms))
+        .collect())
+}
+
+/// Records a serving task that its worker has not confirmed. Waiting does not help a global service's task on a down node.
+fn add_unconfirmed(state: &State, task: &Task, summary: &mut ServiceProgress) {
+    let is_global = crate::queries::newest_spec_of(state, task).is_some_and(|spec| spec.global);
+    let first = if is_global && is_on_down_node(state.unrestricted(), task) && summary.settled > 0 {
+        summary.settled -= 1;
+        summary.postponed += 1;
+        &mut summary.first_postponed
+    } else {
+        &mut summary.unconfirmed
+    };
+    first.get_or_insert_with(|| list_item(state, task));
+}
+
 /// Waits until the state is newer than the one that the client has seen, or the request's time has passed.
-pub(crate) async fn wait_for_commit(replica: &RaftReplica, request: &GetServiceProgressRequest) {
+async fn wait_for_commit(replica: &RaftReplica, request: &GetServiceProgressRequest) {
     let limit = Duration::from_millis(request.wait_ms).min(MAX_WAIT);
     let _unchanged = timeout(limit, replica.wait_applied(request.after.saturating_add(1))).await;
 }
 
 /// Returns the summary of the service that the request selects.
-pub(crate) fn summarize(
-    state: &State,
-    request: &GetServiceProgressRequest,
-) -> Result<ServiceProgress, Status> {
+fn summarize(state: &State, request: &GetServiceProgressRequest) -> Result<ServiceProgress, Status> {
     let service = find::<Service>(state, &request.service)?;
     let replicas = match current_spec(service).filter(|_| !service.removing) {
         Some(spec) => summarize_replicas(state, service, spec, request.exits_after.unwrap_or(u64::MAX)),

@@ -3,8 +3,8 @@
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::SPREAD_EVICTION_REASON;
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
+use bulkhead_proto::{TaskId, limits};
 use bulkhead_raft::state::{State, StateObject as _};
 
 use super::super::availability::{StopCause, closed_node, is_available, responsive_node};
@@ -13,16 +13,18 @@ use super::super::restart::{self, RestartDecision};
 use super::super::{drain, outage, task, update};
 use super::{ReconcilePass, Slots, can_overlap_when_moved};
 use crate::plan::{AtomicChangeSet, written};
+use crate::workers::uptime::Uptimes;
 
 impl ReconcilePass<'_> {
     /// Reconciles a slot (replica position) that should have a task. Keeps, stops or replaces the slot's
     /// latest task, and deletes terminated tasks beyond the history limit. `waits_to_move` delays a graceful
-    /// eviction.
+    /// eviction. A task in `unconfirmed` does not take over yet.
     pub(super) fn reconcile_slot(
         &self,
         tasks: &[&wire::Task],
         renew: bool,
         waits_to_move: bool,
+        unconfirmed: &Uptimes,
     ) -> Option<AtomicChangeSet> {
         let (latest_task, older) = tasks.split_last()?;
         let mut step = self.step();
@@ -48,7 +50,7 @@ impl ReconcilePass<'_> {
         } else if latest_task.is_live() && latest_task.desired() == DesiredState::Ready {
             self.reconcile_stop_first(latest_task, tasks, &predecessors, renew, waits_to_move, &mut step);
         } else if !predecessors.is_empty() {
-            self.reconcile_overlapping(latest_task, tasks, &predecessors, renew, &mut step);
+            self.reconcile_overlapping(latest_task, tasks, &predecessors, renew, unconfirmed, &mut step);
         } else if !latest_task.is_live() {
             let survivor = older.iter().rev().copied().find(|old| outlived(old, latest_task));
             // If the failed replacement never took over, restart from the task that was serving.
@@ -281,6 +283,7 @@ impl ReconcilePass<'_> {
         tasks: &[&wire::Task],
         predecessors: &[&wire::Task],
         renew: bool,
+        unconfirmed: &Uptimes,
         step: &mut AtomicChangeSet,
     ) {
         let predecessor_runs = predecessors
@@ -308,7 +311,9 @@ impl ReconcilePass<'_> {
             let is_unchecked = self
                 .is_ready_at(latest_task)
                 .is_some_and(|at| at > self.monitor.passed_until && at <= self.now_ms);
-            if is_update && is_unchecked && !self.is_paused() {
+            let is_unconfirmed =
+                TaskId::try_from(&latest_task.id[..]).is_ok_and(|task| unconfirmed.contains_key(&task));
+            if is_update && (is_unchecked || is_unconfirmed) && !self.is_paused() {
                 successors.retain(|task| task.id != latest_task.id);
             }
         } else if failed && (predecessor_runs || self.is_paused()) {

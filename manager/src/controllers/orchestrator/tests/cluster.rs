@@ -18,7 +18,6 @@ use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, written};
 use crate::queries::spec_of;
 use crate::wall_clock::ObservedTime;
-use crate::workers::ReportTimes;
 
 pub(super) const SERVICE: [u8; 16] = [9; 16];
 
@@ -164,18 +163,19 @@ impl TestCluster {
                 &mut ReplicaSlotsToReconcile::all(),
                 &mut None,
                 self.check.as_ref(),
-                &ReportTimes::new(),
+                self.queue.uptimes(),
                 ObservedTime::steady(self.now_ms),
             )
         });
         plans.flat_map(|plan| plan.steps).collect()
     }
 
-    /// Runs one reconciliation and scheduling pass like the real leader, and returns the number of committed changes.
+    /// Runs one reconciliation and scheduling pass like the real leader, and returns the number of committed changes
+    /// and confirmed uptimes.
     #[track_caller]
     pub(super) fn pass(&mut self) -> usize {
         self.queue.follow(&self.state);
-        let decided = self.queue.plan(self.now_ms);
+        let mut decided = self.queue.plan(self.now_ms);
         if self
             .service()
             .is_some_and(|service| service.update_state() == wire::UpdateState::Updating)
@@ -186,7 +186,14 @@ impl TestCluster {
                 "an incremental pass of an update equals a full one"
             );
         }
-        self.commit_all(decided.steps) + self.place()
+        if !decided.unconfirmed.is_empty() {
+            let responds = |task: &wire::Task| self.reachable.contains(&task.node_id[0]);
+            decided
+                .unconfirmed
+                .retain(|task, _| self.state.task(*task).is_some_and(responds));
+            self.queue.confirm(decided.unconfirmed.clone());
+        }
+        decided.unconfirmed.len() + self.commit_all(decided.steps) + self.place()
     }
 
     #[track_caller]

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{
     Cluster, DesiredState, FailureAction, HealthCheck, RestartCondition, RestartPolicy, RevisionState,
     ServiceSpec, StackRevision, Task, TaskState, TaskStatus, UpdatePolicy, UpdateState,
@@ -102,34 +101,28 @@ fn replicas_with_an_identity_are_replaced_one_at_a_time() {
 
 #[test]
 fn any_leader_applies_the_failure_action_to_a_crash_in_the_rest_of_the_monitor_period() {
-    // The failed task's node was last heard from at `heard_ms`, and its report arrives at `after_ms`.
-    for (action, heard_ms, after_ms, expected) in [
-        (FailureAction::Unspecified, 0, MONITOR_MS - 1, UpdateState::Paused),
+    for (action, is_silent, after_ms, expected) in [
+        (
+            FailureAction::Unspecified,
+            false,
+            MONITOR_MS - 1,
+            UpdateState::Paused,
+        ),
         (
             FailureAction::Rollback,
-            0,
+            false,
             MONITOR_MS - 1,
             UpdateState::RolledBack,
         ),
+        (FailureAction::Rollback, false, MONITOR_MS, UpdateState::Completed),
+        (FailureAction::Rollback, true, MONITOR_MS, UpdateState::RolledBack),
         (
             FailureAction::Rollback,
-            MONITOR_MS,
-            MONITOR_MS,
-            UpdateState::Completed,
-        ),
-        (
-            FailureAction::Rollback,
-            MONITOR_MS - 1,
-            MONITOR_MS,
-            UpdateState::RolledBack,
-        ),
-        (
-            FailureAction::Rollback,
-            0,
+            true,
             100 * MONITOR_MS,
             UpdateState::RolledBack,
         ),
-        (FailureAction::Continue, 0, 0, UpdateState::Completed),
+        (FailureAction::Continue, true, 0, UpdateState::Completed),
     ] {
         for has_new_leader in [false, true] {
             let policy = UpdatePolicy {
@@ -141,13 +134,11 @@ fn any_leader_applies_the_failure_action_to_a_crash_in_the_rest_of_the_monitor_p
             if has_new_leader {
                 cluster.queue = WorkQueue::default();
             }
-            let node = NodeId::try_from(&cluster.latest_task(2).node_id[..]).expect("placed");
-            cluster
-                .queue
-                .set_report_times([(node, cluster.now_ms + heard_ms)].into());
+            let node = cluster.latest_task(2).node_id[0];
+            cluster.reachable.retain(|other| !is_silent || *other != node);
             cluster.now_ms += after_ms;
             cluster.settle();
-            cluster.queue.set_report_times([(node, i64::MAX)].into());
+            cluster.reachable.insert(node);
             cluster.observe(&cluster.latest_task(2), TaskState::Failed);
             cluster.run(40);
             let status = cluster
@@ -160,6 +151,52 @@ fn any_leader_applies_the_failure_action_to_a_crash_in_the_rest_of_the_monitor_p
             );
         }
     }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn update_never_relies_on_a_task_whose_node_is_silent(
+        replicas in 1_u32..=3,
+        monitor_ms in prop::sample::select(vec![0, 100, 8_000]),
+        start_first: bool,
+        has_new_leader: bool,
+        has_crashed: bool,
+    ) {
+        let policy = UpdatePolicy { monitor_ms, start_first, ..Default::default() };
+        let mut cluster = updating(2, new_spec(replicas, false, policy));
+        let node = start_first_replica(&mut cluster).node_id[0];
+        cluster.reachable.remove(&node);
+        if has_new_leader {
+            cluster.queue = WorkQueue::default();
+        }
+        let before = cluster.state.index();
+        for _ in 0..20 {
+            cluster.now_ms += 1_000;
+            cluster.settle();
+        }
+        prop_assert_eq!(cluster.state.index(), before);
+        cluster.reachable.insert(node);
+        if has_crashed {
+            cluster.observe(&cluster.latest_task(1), TaskState::Failed);
+            cluster.settle();
+            prop_assert_eq!(update_state(&cluster), Some(UpdateState::Paused));
+        } else {
+            complete(&mut cluster);
+        }
+    }
+}
+
+/// Lets the update's first task start while no time passes, and returns it.
+fn start_first_replica(cluster: &mut TestCluster) -> Task {
+    for _ in 0..10 {
+        cluster.advance_workers();
+        cluster.settle();
+    }
+    let task = cluster.latest_task(1);
+    assert!(task.spec_version == 2 && task.is_serving(), "{task:?}");
+    task
 }
 
 #[test]

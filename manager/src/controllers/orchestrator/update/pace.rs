@@ -31,6 +31,8 @@ pub(crate) struct UpdatePace {
     pub(super) ready_after_ms: i64,
     /// The uptime after which a new task has proved its version.
     pub(super) proved_after_ms: i64,
+    /// Whether a task's worker must confirm these uptimes.
+    pub(super) needs_confirmation: bool,
     pub(super) delay_ms: i64,
     /// The size of every batch, unless the batches grow.
     fixed_batch: Option<usize>,
@@ -54,6 +56,7 @@ impl UpdatePace {
             is_health_conclusive,
             ready_after_ms,
             proved_after_ms,
+            needs_confirmation: !is_health_conclusive && policy.has_monitor_period(),
             delay_ms: i64::try_from(policy.delay_ms).unwrap_or(i64::MAX),
             fixed_batch: is_fixed.then(|| parallelism(&policy)),
         }

@@ -1,16 +1,17 @@
 //! The phase of each slot in a rolling update.
 //!
 //! The leader keeps the phases between passes, so a pass reads only the slots that have changed. They are derived
-//! from the state alone, and are rebuilt whenever the service changes.
+//! from the state and the workers' confirmations, and are rebuilt whenever the service changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_proto::TaskId;
 use bulkhead_proto::object::rollback_target;
 use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task, TaskState};
 
 use super::super::restart::{self, RestartDecision};
 use super::super::{revision, task};
-use super::{UpdatePace, describe, has_failed, monitors_responses, must_stay_up};
+use super::{MonitorStatus, UpdatePace, describe, has_failed, monitors_responses, must_stay_up};
 
 /// The phase of a slot (replica position) in its service's rolling update.
 #[derive(Debug, PartialEq)]
@@ -25,6 +26,8 @@ pub(super) enum SlotPhase {
     Replacing,
     /// The new task runs, and has not proved its version yet.
     Monitored { ready_at: i64, proved_at: i64 },
+    /// The new task is ready or has proved its version, once its worker confirms that it has stayed up `until` that time.
+    Unconfirmed { task: TaskId, until: i64 },
     /// The new task has proved its version. The update delay ends at `next_at`.
     Proved { next_at: i64 },
     /// A task of the latest spec has failed. The update delay ends at `next_at`.
@@ -37,6 +40,7 @@ pub(super) enum SlotPhase {
 #[derive(Debug)]
 pub(crate) struct UpdateProgress {
     latest_version: u64,
+    started_at: i64,
     /// The spec versions that have the same task template as the latest one.
     up_to_date: BTreeSet<u64>,
     /// If the update monitors responses: the version that it replaces, and when it began.
@@ -61,6 +65,7 @@ impl UpdateProgress {
             .filter(|update| latest_version == 1 && update.monitored_until != 0);
         Self {
             latest_version,
+            started_at: service.update.as_ref().map_or(0, |update| update.since),
             up_to_date: revision::up_to_date_versions(service),
             origin: replaced
                 .zip(service.update.as_ref())
@@ -73,28 +78,27 @@ impl UpdateProgress {
         }
     }
 
-    /// Records the phase of a slot with these tasks, which are ordered oldest first. The monitor periods that end
-    /// by `passed_until` are over.
+    /// Records the phase of a slot with these tasks, which are ordered oldest first.
     pub(crate) fn observe(
         &mut self,
         slot: u32,
         tasks: &[&Task],
         spec: &ServiceSpec,
         pace: &UpdatePace,
-        passed_until: i64,
+        monitor: MonitorStatus<'_>,
     ) {
         self.queued.remove(&slot);
         self.open.remove(&slot);
         self.proved.remove(&slot);
-        match self.phase_of(tasks, spec, pace, passed_until) {
+        match self.phase_of(tasks, spec, pace, monitor) {
             SlotPhase::Proved { next_at } => {
                 self.proved.insert(slot);
-                if next_at > passed_until || has_predecessor(tasks) {
+                if next_at > monitor.passed_until || has_predecessor(tasks) {
                     self.open.insert(slot, SlotPhase::Proved { next_at });
                 }
             }
             SlotPhase::Queued => drop(self.queued.insert(slot)),
-            SlotPhase::Done { next_at } if next_at <= passed_until => {}
+            SlotPhase::Done { next_at } if next_at <= monitor.passed_until => {}
             phase => drop(self.open.insert(slot, phase)),
         }
     }
@@ -132,7 +136,7 @@ impl UpdateProgress {
         tasks: &[&Task],
         spec: &ServiceSpec,
         pace: &UpdatePace,
-        passed_until: i64,
+        monitor: MonitorStatus<'_>,
     ) -> SlotPhase {
         let Some(latest_task) = tasks.last() else {
             return SlotPhase::Replacing;
@@ -158,7 +162,14 @@ impl UpdateProgress {
             let ready_at = since.saturating_add(pace.ready_after_ms);
             let proved_at = since.saturating_add(pace.proved_after_ms);
             let next_at = proved_at.saturating_add(pace.delay_ms);
-            return if proved_at > passed_until {
+            let due = [proved_at, ready_at]
+                .into_iter()
+                .find(|at| *at <= monitor.passed_until);
+            // A rollback does not wait for the node of a task that it has kept.
+            let due = due.filter(|at| pace.needs_confirmation && (is_latest || *at > self.started_at));
+            return if let Some((task, until)) = due.and_then(|at| monitor.uptimes.missing(latest_task, at)) {
+                SlotPhase::Unconfirmed { task, until }
+            } else if proved_at > monitor.passed_until {
                 SlotPhase::Monitored { ready_at, proved_at }
             } else if is_taking_over {
                 SlotPhase::Replacing

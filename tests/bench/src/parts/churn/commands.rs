@@ -114,7 +114,7 @@ impl<'a> ServiceCommands<'a> {
             ..Default::default()
         };
         let get = async || self.control.get_service_progress(request.clone()).await;
-        match retry_unavailable(WAIT_TIMEOUT, get).await {
+        match Box::pin(retry_unavailable(WAIT_TIMEOUT, get)).await {
             Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
             response => Ok(Some(response?.into_inner())),
         }

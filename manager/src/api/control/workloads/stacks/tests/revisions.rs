@@ -62,7 +62,11 @@ fn lead(state: &mut State) {
 }
 
 fn lead_at(state: &mut State, now_ms: i64) {
-    for step in deployment::plan(state, &ControllerPlan::default(), now_ms).steps {
+    let confirmed = state
+        .tasks()
+        .filter_map(|task| Some((task.id[..].try_into().ok()?, now_ms)));
+    let confirmed = confirmed.collect();
+    for step in deployment::plan(state, &ControllerPlan::default(), &confirmed, now_ms).steps {
         testing::commit(state, step.changes);
     }
 }
@@ -188,7 +192,7 @@ fn rollback_supersedes_a_stuck_deployment_and_leaves_its_job_alone() {
     commit(&mut state, &stack(6, "web:2"));
     // The completion of the old job does not count.
     assert!(
-        deployment::plan(&state, &ControllerPlan::default(), 9)
+        deployment::plan(&state, &ControllerPlan::default(), &Default::default(), 9)
             .steps
             .is_empty()
     );
@@ -605,7 +609,7 @@ fn failure_after_the_success_rolls_back_the_whole_stack_until_the_revision_is_fi
         }
         end_update(&mut state, "shop_app", UpdateState::Paused, 0);
         // The leader fails after its first transaction.
-        for step in deployment::plan(&state, &ControllerPlan::default(), 9)
+        for step in deployment::plan(&state, &ControllerPlan::default(), &Default::default(), 9)
             .steps
             .into_iter()
             .take(1)
@@ -663,6 +667,31 @@ fn renamed_service_is_pruned_only_after_its_successor_has_stayed_up() {
         lead_at(&mut state, started_at + uptime_ms);
         assert_eq!(service(&state, "shop_old").removing, is_removed);
     }
+}
+
+#[test]
+fn later_deployment_does_not_prune_for_a_task_that_no_worker_has_confirmed() {
+    let mut state = state([image(1, "web:1")]);
+    commit(&mut state, &checked_stack(5, &["old"], "web:1"));
+    lead(&mut state);
+    for (id, names) in [(6, &["new"][..]), (7, &["new", "extra"])] {
+        let mut renamed = checked_stack(id, names, "web:1");
+        (renamed.prune, renamed.services[0].replicas) = (true, 1);
+        commit(&mut state, &renamed);
+    }
+    observe(&mut state, 21, "shop_new", TaskState::Running);
+    // The last revision began after the task's monitor period.
+    let started = state.tasks().find_map(|task| task.meta.as_ref());
+    let now_ms = started.expect("a task").updated_at + 60_000;
+    let mut new = service(&state, "shop_new").clone();
+    new.revisions.last_mut().expect("deployed").created_at = now_ms;
+    testing::commit(&mut state, vec![replace(new)]);
+
+    let plan = deployment::plan(&state, &ControllerPlan::default(), &Default::default(), now_ms);
+    assert_eq!((plan.steps.len(), plan.unconfirmed.len()), (0, 1));
+    lead_at(&mut state, now_ms);
+    lead_at(&mut state, now_ms);
+    assert!(service(&state, "shop_old").removing);
 }
 
 #[test]
@@ -737,7 +766,7 @@ fn released_port_or_host_name_is_free_only_when_nothing_can_roll_back_to_it() {
 /// Fails the deployment through `proxy`. The leader commits one service at a time, and starts with `first`.
 fn fail_proxy(state: &mut State, first: usize) {
     end_update(state, "shop_proxy", UpdateState::Paused, 0);
-    let mut steps = deployment::plan(state, &ControllerPlan::default(), 9).steps;
+    let mut steps = deployment::plan(state, &ControllerPlan::default(), &Default::default(), 9).steps;
     testing::commit(state, steps.remove(first).changes);
     lead(state);
     assert_eq!(results(state, "shop_web")[1], RevisionState::RolledBack);
