@@ -17,7 +17,23 @@ mkdir golden
 echo 'void _start(void) { for (;;) __asm__ volatile("syscall" :: "a"(34)); }' | cc -x c -nostdlib -static -s -o pause -
 echo rows >table
 tar -cf table.tar table
+echo RESTIC_PASSWORD=golden >backup.env
 "#;
+
+/// A stack with the objects that release 0.1.0 lacks: a revision, a route and a backup job.
+const STACK_FILE: &str = "
+services:
+  web:
+    image: pause:1
+    volumes: ['files:/files']
+    x-ingress: ['shop.internal:8080']
+    deploy: {replicas: 0}
+volumes:
+  files:
+    x-backup: {repository: 'rest:http://192.0.2.1:8000/files', secret: backup, schedule: '0 0 29 2 *', keep: 1d}
+secrets:
+  backup: {file: backup.env}
+";
 
 /// Archives the data directories of the host `a`. It removes the boot ID and the cgroup paths first, so that the check
 /// sees a host that has rebooted.
@@ -63,6 +79,8 @@ fn record_release() {
             "service create --name db --secret password --config settings --volume data:/data --publish 5432:5432 \
              --env MODE=golden --stop-grace-period 1s pause:1",
         );
+        fs::write(cli.directory().join("compose.yaml"), STACK_FILE).expect("write the stack file");
+        cli.ok("stack deploy shop");
         let socket = socket_flag(&host.manager);
         cli.ok(&format!(
             "{socket} cluster recovery-key create -o golden/recovery.key"
@@ -125,7 +143,7 @@ fn check_data_directories(cli: &Cli<'_>, lan: &NetworkBridge, release: &Path) {
     host.remove_worker().expect("remove the worker");
 
     host.start_manager().expect("start the manager");
-    check_objects(cli, &host.manager);
+    check_objects(cli, &host.manager, release);
     let socket = socket_flag(&host.manager);
     let hostname = format!("{socket} node ls --filter name=manager-a --format {{{{.Description.hostname}}}}");
     until_equal(
@@ -147,22 +165,33 @@ fn check_backup(cli: &Cli<'_>, lan: &NetworkBridge, release: &Path) {
     cli.ok(&format!(
         "{socket} cluster restore cluster.backup --recovery-key recovery.key --advertise 192.0.2.11"
     ));
-    check_objects(cli, &host.manager);
+    check_objects(cli, &host.manager, release);
 }
 
 /// Checks that a manager has every object that [`record_release`] made.
-fn check_objects(cli: &Cli<'_>, manager: &TestMachine) {
+fn check_objects(cli: &Cli<'_>, manager: &TestMachine, release: &Path) {
     let socket = socket_flag(manager);
-    for (kind, name) in [
-        ("service", "db"),
-        ("secret", "password"),
-        ("config", "settings"),
-        ("volume", "data"),
+    let has_stack = !release.ends_with("0.1.0");
+    for (kind, name, of_stack) in [
+        ("service", "db", "\nshop_files-backup\nshop_files-prune\nshop_web"),
+        ("secret", "password", "\nshop_backup"),
+        ("config", "settings", ""),
+        ("volume", "data", "\nshop_files"),
     ] {
         let list = format!("{socket} {kind} ls --format {{{{.Name}}}}");
-        until_equal(&format!("the manager lists the {kind}"), name, || {
+        let names = [name, if has_stack { of_stack } else { "" }].concat();
+        until_equal(&format!("the manager lists the {kind}"), &names, || {
             cli.output(&list)
         });
+    }
+    if has_stack {
+        for (command, expected) in [
+            ("stack history shop", "succeeded"),
+            ("ingress ls", "shop.internal"),
+            ("backup ls", "shop_files"),
+        ] {
+            until_contains(command, expected, || cli.output(&format!("{socket} {command}")));
+        }
     }
     let service = cli.ok(&format!("{socket} service inspect db"));
     assert!(
