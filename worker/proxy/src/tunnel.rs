@@ -102,7 +102,7 @@ const DATAGRAMS_HEADER: &str = "datagrams";
 /// available.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error with which another node reports that it cannot accept a connection yet, because its launcher
-/// process is restarting.
+/// process is restarting, or because the launcher or the task is too slow.
 pub(crate) const LAUNCHER_RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
 
 /// The source of a connection.
@@ -249,7 +249,8 @@ fn status_of(error: io::ErrorKind) -> StatusCode {
     match error {
         io::ErrorKind::InvalidInput => StatusCode::BAD_REQUEST,
         io::ErrorKind::PermissionDenied => StatusCode::FORBIDDEN,
-        LAUNCHER_RESTARTING => StatusCode::SERVICE_UNAVAILABLE,
+        // A launcher is slow to send sockets just after its restart, or in a burst of connections. The caller tries again.
+        LAUNCHER_RESTARTING | io::ErrorKind::TimedOut => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::BAD_GATEWAY,
     }
 }

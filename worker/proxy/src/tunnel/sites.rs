@@ -397,10 +397,6 @@ impl RoutedPortAccess {
         let opened = buffer_during(&stream.receiver, &permit, 0, pin!(self.open(client))).await;
         let inbound = match opened {
             Ok(inbound) => inbound,
-            // A burst of requests can wait this long for sockets. The caller tries again, as it does for a restart.
-            Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                return stream.close(StatusCode::SERVICE_UNAVAILABLE);
-            }
             Err(error) => return stream.close(status_of(error.kind())),
         };
         let Some(stream) = stream.accept() else { return };

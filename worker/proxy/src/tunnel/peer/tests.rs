@@ -19,7 +19,7 @@ use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
 use bulkhead_proto::wire::{CertifyTasksResponse, ServiceSpec};
 use bytes::Bytes;
-use h2::client::SendRequest;
+use h2::client::{ResponseFuture, SendRequest};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::yield_now;
@@ -341,9 +341,8 @@ async fn node_that_misses_a_scheduled_ca_rotation_stays_reachable_until_the_old_
     assert!(nodes.server.identities.verify(&old.certificate).is_none());
 }
 
-#[tokio::test(start_paused = true)]
-async fn data_that_arrives_before_the_response_counts_against_the_budget() {
-    // The launcher does not respond, so the connection to its task stays pending.
+/// Requests a connection from a node whose launcher does not respond, and sends `SENT_BYTES` without waiting.
+async fn request_pending_connection(permits: tunnel::TunnelStreamPermits) -> ResponseFuture {
     let mesh = start_node(SERVER, watch::channel(1).1).await;
     let routes = ServiceRoutes {
         inbound_policy: InboundPolicy::new(&["web".into()], None),
@@ -359,7 +358,7 @@ async fn data_that_arrives_before_the_response_counts_against_the_budget() {
     let (mut requests, client) = h2::client::handshake(far).await.expect("a connection");
     tokio::spawn(client);
     let request = Request::connect("task:80").body(()).expect("a request");
-    let (_response, mut send) = requests.send_request(request, false).expect("a stream");
+    let (response, mut send) = requests.send_request(request, false).expect("a stream");
     send.send_data(vec![7; SENT_BYTES].into(), false)
         .expect("an open stream");
     let mut server = h2::server::Builder::new()
@@ -371,12 +370,6 @@ async fn data_that_arrives_before_the_response_counts_against_the_budget() {
     let (request, respond) = server.accept().await.expect("a stream").expect("no error");
     tokio::spawn(async move { server.accept().await.map(drop) });
 
-    let budget = large_budget();
-    let permits = tunnel::TunnelStreamPermits {
-        stream: permit(&budget),
-        tunnel: permit(&budget),
-    };
-    let before = budget.limiter.used().bytes;
     let caller = Arc::new(WorkloadIdentity {
         cluster: CLUSTER,
         path: task_path(CLIENT),
@@ -389,8 +382,32 @@ async fn data_that_arrives_before_the_response_counts_against_the_budget() {
         mesh,
         permits,
     ));
+    response
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_that_arrives_before_the_response_counts_against_the_budget() {
+    let budget = large_budget();
+    let permits = tunnel::TunnelStreamPermits {
+        stream: permit(&budget),
+        tunnel: permit(&budget),
+    };
+    let before = budget.limiter.used().bytes;
+    let _response = request_pending_connection(permits).await;
     tokio::time::sleep(tunnel::CONNECT_TIMEOUT / 8).await;
     assert_eq!(budget.limiter.used().bytes - before, SENT_BYTES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_launcher_is_not_reported_as_a_refused_connection() {
+    let budget = large_budget();
+    let permits = tunnel::TunnelStreamPermits {
+        stream: permit(&budget),
+        tunnel: permit(&budget),
+    };
+    let response = request_pending_connection(permits).await;
+    let status = response.await.expect("a response").status();
+    assert_eq!(status, http::StatusCode::SERVICE_UNAVAILABLE);
 }
 
 /// Returns how many bytes count against the permit of `proxy`'s connection to a replica that sends `SENT_BYTES` and
