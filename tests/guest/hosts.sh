@@ -238,6 +238,9 @@ phase_upgrade() {
     without_disruption run_as_admin server2 "sudo dpkg --install $(basename "$deb")"
     ! on server2 systemctl show --value -p InvocationID bulkhead-manager bulkhead-worker | grep -F "$before" ||
         fail "the upgrade did not restart both units"
+    [ "$(on server2 systemctl show --value -p ActiveEnterTimestampMonotonic bulkhead-manager)" -le \
+        "$(on server2 systemctl show --value -p ActiveExitTimestampMonotonic bulkhead-worker)" ] ||
+        fail "the worker was stopped while the manager restarted"
 }
 
 # Serves restic repositories to the guests.

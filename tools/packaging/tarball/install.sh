@@ -35,6 +35,8 @@ if [ -d /run/systemd/system ]; then
     # In a container, the setting is read-only.
     /lib/systemd/systemd-sysctl --prefix=/kernel/pty/max || true
     systemctl daemon-reload
-    systemctl try-restart bulkhead-manager.service bulkhead-worker.service bulkhead-metrics.service 'bulkhead-provider@*.service'
+    # In one transaction, the worker would stay stopped until the manager is ready, and connections to its tasks would wait.
+    systemctl try-restart bulkhead-manager.service
+    systemctl try-restart bulkhead-worker.service bulkhead-metrics.service 'bulkhead-provider@*.service'
 fi
 echo "Bulkhead is installed. Run 'bulkhead init' to create a cluster, or 'bulkhead join' to join one."
