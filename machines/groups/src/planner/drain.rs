@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use bulkhead_proto::limits::GLOBAL_DRAIN_DELAY;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{Availability, Instance, InstancePhase, Role};
 
@@ -15,7 +16,7 @@ use crate::snapshot::{ManagerSnapshot, NodeSnapshot, VolumeSnapshot};
 use crate::step::GroupAction;
 
 /// Minimum duration of a worker's drain, in which load balancers stop sending connections to it.
-const MIN_DRAIN_MS: u64 = 2_000;
+const MIN_DRAIN_MS: u64 = GLOBAL_DRAIN_DELAY.as_secs() * 1_000;
 /// Time that the tasks of the cluster's last workers get to stop. They have no node to move to.
 const LAST_WORKER_DRAIN_MS: u64 = 30_000;
 /// Duration of a drain after which it is given up if the volumes have no destination.

@@ -63,7 +63,7 @@ fn load_balancers_get_their_time_even_if_the_drain_starts_late() {
     for node in simulation.cluster.nodes.values_mut() {
         node.has_tasks = false;
     }
-    for (delay_ms, expected) in [(1_999, false), (2_000, true)] {
+    for (delay_ms, expected) in [(9_999, false), (10_000, true)] {
         let steps = plan(&simulation.cluster, simulation.now_ms + delay_ms, [0; 16]).steps;
         let mut actions = steps.iter().flat_map(|step| &step.actions);
         assert_eq!(
