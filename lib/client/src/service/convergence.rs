@@ -21,6 +21,7 @@ use self::routes::RouteWait;
 use super::crash_loop;
 use crate::connection::{ApiConnection, Control};
 use crate::error::{ClientError, Code};
+use crate::stack::RevisionResult;
 use crate::task;
 use crate::{Event, Frontend, text};
 
@@ -38,6 +39,8 @@ const INTERVAL_PER_REPLICA: Duration = Duration::from_micros(5);
 /// Time that each replica adds while it has not settled, up to [`MAX_WAIT`]. No cluster starts replicas that fast, so
 /// the wait does not end later.
 const INTERVAL_PER_UNSETTLED_REPLICA: Duration = Duration::from_micros(50);
+/// Time between two lists of the services, while the leader records the failure of a revision in them.
+const RESULT_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of services whose delay a timeout describes.
 const MAX_LISTED_DELAYS: usize = 5;
 
@@ -696,17 +699,15 @@ async fn check_revision(
     if !part.failed_task_id.is_empty() {
         crash_loop::show_last_lines(connection, &part.failed_task_id, "the failed task", frontend).await;
     }
-    let services: Vec<Service> = connection.all().await?;
-    let members = services
-        .iter()
-        .filter(|other| super::newest(other).stack == stack);
-    let mut parts = members.flat_map(|other| &other.revisions);
-    let (code, outcome) =
-        if parts.any(|part| part.number == number && part.state() == RevisionState::RolledBack) {
-            (Code::RolledBack, "failed and is rolled back")
-        } else {
-            (Code::CrashLoop, "failed")
-        };
+    let (code, outcome) = loop {
+        let mut services: Vec<Service> = connection.all().await?;
+        services.retain(|other| super::newest(other).stack == stack);
+        match RevisionResult::of(&services, number) {
+            RevisionResult::InProgress => sleep(RESULT_INTERVAL).await,
+            RevisionResult::RolledBack => break (Code::RolledBack, "failed and is rolled back"),
+            _ => break (Code::CrashLoop, "failed"),
+        }
+    };
     let reason = format!("revision {number} {outcome}: {}", part.message);
     Err(ClientError::new(code, subject, reason, help))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::{DeployStackRequest, RevisionState, Service};
+use bulkhead_proto::wire::{DeployStackRequest, RevisionState, Service, StackRevision};
 use serde::Serialize;
 
 use super::{Deployment, ObjectChange, ServiceChange, conflicts};
@@ -41,6 +41,36 @@ pub enum RevisionResult {
     RolledBack,
 }
 
+impl RevisionResult {
+    /// Returns the result of the revision `number`, given all `services` of its stack.
+    ///
+    /// The leader can record a failure in several transactions. Until the last one, a service may have yet to start its rollback,
+    /// so the revision is still in progress.
+    pub(crate) fn of(services: &[Service], number: u64) -> Self {
+        let parts = services.iter().flat_map(|service| &service.revisions);
+        let results = parts.filter(|part| part.number == number).map(Self::of_part);
+        let has_undecided_part = services
+            .iter()
+            .filter(|service| !service.removing)
+            .filter_map(Service::fallible_revision)
+            .any(|part| part.number == number);
+        match results.max() {
+            Some(Self::Failed | Self::RolledBack) if has_undecided_part => Self::InProgress,
+            result => result.unwrap_or(Self::Superseded),
+        }
+    }
+
+    fn of_part(part: &StackRevision) -> Self {
+        match part.state() {
+            RevisionState::Unspecified => Self::InProgress,
+            RevisionState::Succeeded => Self::Succeeded,
+            RevisionState::Superseded => Self::Superseded,
+            RevisionState::Failed => Self::Failed,
+            RevisionState::RolledBack => Self::RolledBack,
+        }
+    }
+}
+
 impl Client {
     /// Returns the revisions that the services of a stack keep, newest first.
     ///
@@ -65,14 +95,8 @@ impl Client {
             ));
         }
         let mut revisions: BTreeMap<u64, Revision> = BTreeMap::new();
-        for part in services.into_iter().flat_map(|found| found.revisions) {
-            let result = match part.state() {
-                RevisionState::Unspecified => RevisionResult::InProgress,
-                RevisionState::Succeeded => RevisionResult::Succeeded,
-                RevisionState::Superseded => RevisionResult::Superseded,
-                RevisionState::Failed => RevisionResult::Failed,
-                RevisionState::RolledBack => RevisionResult::RolledBack,
-            };
+        for part in services.iter().flat_map(|found| &found.revisions) {
+            let result = RevisionResult::of_part(part);
             if revisions
                 .get(&part.number)
                 .is_some_and(|known| known.result >= result)
@@ -82,16 +106,19 @@ impl Client {
             let message = if part.rollback_to != 0 && part.message.is_empty() {
                 format!("restores revision {}", part.rollback_to)
             } else {
-                part.message
+                part.message.clone()
             };
             let revision = Revision {
                 number: part.number,
-                user: part.user,
+                user: part.user.clone(),
                 created_at: part.created_at,
                 result,
                 message,
             };
             revisions.insert(revision.number, revision);
+        }
+        for revision in revisions.values_mut() {
+            revision.result = RevisionResult::of(&services, revision.number);
         }
         Ok(revisions.into_values().rev().collect())
     }
@@ -158,5 +185,50 @@ impl Client {
             objects: response.object_changes.iter().map(ObjectChange::of).collect(),
             services: response.changes.iter().map(ServiceChange::of).collect(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(state: RevisionState, monitored_until: i64) -> Service {
+        Service {
+            revisions: vec![StackRevision {
+                number: 7,
+                state: state.into(),
+                monitored_until,
+                ..StackRevision::default()
+            }],
+            ..Service::default()
+        }
+    }
+
+    #[test]
+    fn failure_is_the_result_only_once_every_service_has_recorded_it() {
+        use {RevisionResult as R, RevisionState as S};
+
+        for (first, result) in [(S::Failed, R::Failed), (S::RolledBack, R::RolledBack)] {
+            let with = |other: Service| RevisionResult::of(&[member(first, 0), other], 7);
+            assert_eq!(with(member(S::Unspecified, 0)), R::InProgress);
+            assert_eq!(with(member(S::Succeeded, 1)), R::InProgress);
+            assert_eq!(with(member(S::RolledBack, 0)), R::RolledBack);
+            assert_eq!(with(member(S::Failed, 0)), result);
+
+            // The leader leaves out a service that is being removed, and a later revision is another deployment.
+            let (mut removed, mut later) = (member(S::Unspecified, 0), member(S::Unspecified, 0));
+            removed.removing = true;
+            later.revisions[0].number = 8;
+            assert_eq!([with(removed), with(later)], [result; 2]);
+        }
+    }
+
+    #[test]
+    fn success_of_one_service_decides_the_revision() {
+        let services = [
+            member(RevisionState::Succeeded, 1),
+            member(RevisionState::Unspecified, 0),
+        ];
+        assert_eq!(RevisionResult::of(&services, 7), RevisionResult::Succeeded);
     }
 }
