@@ -205,6 +205,8 @@ touch "$work/rows"
 check_and_upload
 
 step "killing Apache and MariaDB"
+# A crash within the monitor period of 5 s would fail revision 1, which the last step needs as the target of a rollback.
+sleep 10
 web_task=$(running blog_wordpress id) db_task=$(running blog_db id)
 kill_program apache2
 kill_program mariadbd
