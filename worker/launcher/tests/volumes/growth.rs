@@ -9,7 +9,9 @@ use bulkhead_test_requirements::{has, has_root, has_tool};
 use rustix::thread::{CapabilitySet, capabilities};
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
 const WITHOUT_CAPABILITY: [&str; 3] = [
@@ -111,6 +113,21 @@ fn volume_grows_while_in_use_if_the_launcher_may_and_otherwise_before_its_next_s
             Ok(LauncherReply::VolumeSize(128 * MIB))
         );
         assert_size(&start(&mut node, "third"), 128 * MIB);
+    }
+}
+
+#[test]
+fn mounted_volume_keeps_its_preallocated_space() {
+    let Some(mut node) = launcher(&[]) else { return };
+    start(&mut node, "idle");
+    let disk = node.data().join("launcher/volumes/data/disk");
+    let allocated_bytes = || (disk.metadata().unwrap().blocks() * 512).min(32 * MIB);
+    let initial_bytes = allocated_bytes();
+    // By default, ext4 starts to zero the inode tables within 10 s, for which a loop device punches holes.
+    let end = Instant::now() + Duration::from_secs(12);
+    while Instant::now() < end {
+        assert!(allocated_bytes() >= initial_bytes, "the file has a hole");
+        std::thread::sleep(Duration::from_millis(100));
     }
 }
 
