@@ -19,6 +19,7 @@ PHASES = [
     scenarios.isolate,
     scenarios.reboot_without_link,
     scenarios.no_quorum,
+    scenarios.freeze_during_fsync,
     scenarios.guard,
     scenarios.replace,
     scenarios.move,

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from signal import SIGCONT, SIGSTOP
 
 import cluster
 import database
@@ -109,6 +110,29 @@ def no_quorum(ledger: Ledger) -> None:
         ledger.await_commit(pair.primary)
     for manager in MANAGERS:
         manager.power_on()
+    check_all(ledger)
+
+
+def freeze_during_fsync(ledger: Ledger) -> None:
+    """An fsync that the primary's disk completes while the volume is frozen returns. DRBD would lose a flush at that moment."""
+    pair = check_all(ledger)
+    file = pair.primary.run("echo /proc/$(pgrep -o postgres)/root/data/db/PG_VERSION")
+    fsync = f"dd if=/dev/null of={file} conv=notrunc,fsync"
+    # The file is then clean, so that its next fsync writes nothing.
+    pair.primary.run(f"rm -f /tmp/returned; {fsync}")
+    # Without managers, the volume stays frozen.
+    for manager in MANAGERS:
+        manager.kill()
+    pair.primary.disk_server.send(SIGSTOP)
+    pair.primary.run(f"({fsync} && touch /tmp/returned) >/dev/null 2>&1 &")
+    partition = Partition(pair.primary, [pair.secondary])
+    eventually("the volume is frozen", lambda: " C s" in pair.primary.run("cat /proc/drbd"))
+    pair.primary.disk_server.send(SIGCONT)
+    eventually("the disk has completed all requests", lambda: " lo:0 " in pair.primary.run("cat /proc/drbd"))
+    for manager in MANAGERS:
+        manager.power_on()
+    eventually("the fsync has returned", lambda: pair.primary.run("ls /tmp/returned"))
+    partition.heal()
     check_all(ledger)
 
 

@@ -231,7 +231,10 @@ fn try_mount(file: &Path) -> io::Result<OwnedFd> {
     let source = mapped.as_ref().map_or(&lower.path, |mapped| &mapped.path);
     // Unused inode tables already read as zeros. Zeroing them would punch holes into the file, or fill a snapshot's store.
     let mut options = vec![("source", source.as_str()), ("noinit_itable", "")];
-    options.extend(is_replica.then_some(("errors", "remount-ro")));
+    if is_replica {
+        // Every write is durable without a flush, and DRBD must get none (invariants 1 and 12).
+        options.extend([("nobarrier", ""), ("errors", "remount-ro")]);
+    }
     new_mount("ext4", &options, NOSUID_NODEV)
 }
 
