@@ -117,6 +117,10 @@ fn volume_grows_while_in_use_if_the_launcher_may_and_otherwise_before_its_next_s
 }
 
 #[test]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the kernel acts after a delay in real time"
+)]
 fn mounted_volume_keeps_its_preallocated_space() {
     let Some(mut node) = launcher(&[]) else { return };
     start(&mut node, "idle");
