@@ -21,6 +21,7 @@ PHASES = [
     scenarios.no_quorum,
     scenarios.freeze_during_fsync,
     scenarios.guard,
+    scenarios.without_device_mapper,
     scenarios.replace,
     scenarios.move,
     scenarios.drain,

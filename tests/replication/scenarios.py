@@ -150,6 +150,23 @@ def guard(ledger: Ledger) -> None:
     check_all(ledger)
 
 
+def without_device_mapper(ledger: Ledger) -> None:
+    """Such a node takes no copy, because a growth would punch holes into both files."""
+    guest = await_pair(VOLUME).spare
+    restart = "kill -KILL $(pgrep ^bulkhead) || true"
+
+    def try_volume() -> str:
+        # A request that arrives before the restarted worker's report is accepted, and waits.
+        create = f"timeout 20 bulkhead volume create --yes probe --size 16m --replicas 2 --node {guest}"
+        return run(f"({create} || true; bulkhead volume rm --yes probe || true) 2>&1")
+
+    guest.run(f"mv /dev/mapper/control /dev/mapper/hidden; {restart}")
+    eventually("the node names what it lacks", lambda: "modprobe dm_snapshot" in try_volume())
+    guest.run(f"mv /dev/mapper/hidden /dev/mapper/control; {restart}")
+    eventually("the node takes a volume again", lambda: "is in sync" in try_volume())
+    check_all(ledger)
+
+
 def replace(ledger: Ledger) -> None:
     """The third node replaces a secondary that stays down."""
     pair = await_pair(VOLUME)

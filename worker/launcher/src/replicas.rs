@@ -113,7 +113,11 @@ impl Replicas {
         ];
         // The remaining steps change the host.
         if checks.iter().all(Result::is_ok) {
-            checks.extend([drbd::disable_handler(), crate::tunnel::check_guards()]);
+            checks.extend([
+                crate::sandbox::device_mapper::check_support(),
+                drbd::disable_handler(),
+                crate::tunnel::check_guards(),
+            ]);
         }
         let problems = Vec::from_iter(
             checks

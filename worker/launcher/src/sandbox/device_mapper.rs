@@ -16,6 +16,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 const CONTROL: &str = "/dev/mapper/control";
+const ORIGIN_TARGET: &str = "snapshot-origin";
 const SECTOR_BYTES: u64 = 512;
 /// The unit in which a snapshot saves overwritten data. Each takes about 32 bytes of kernel memory.
 pub(crate) const CHUNK_BYTES: u64 = 64 << 10;
@@ -107,6 +108,18 @@ impl MappedDevice {
     }
 }
 
+/// Checks that this process can create the devices of volumes. The kernel loads the modules for that.
+pub(crate) fn check_support() -> io::Result<()> {
+    let mut request = MapperRequest::new(ORIGIN_TARGET, "", "");
+    File::open(CONTROL)
+        .and_then(|control| sys::control_mapper(control.as_fd(), MapperCommand::TargetVersion, &mut request))
+        .map_err(|error| {
+            io::Error::other(format!(
+                "it cannot use device-mapper ({error}): run 'modprobe dm_snapshot'"
+            ))
+        })
+}
+
 /// Has the kernel remove the device of `file`, if there is one, as soon as it is unused.
 pub(crate) fn release(file: &Path) -> io::Result<()> {
     Mapping::of(file)?.map_or(Ok(()), |mapping| mapping.release())
@@ -155,7 +168,7 @@ impl Mapping {
     }
 
     fn map_origin(&self, lower: &File) -> io::Result<()> {
-        self.load("snapshot-origin", lower, &number(lower)?)?;
+        self.load(ORIGIN_TARGET, lower, &number(lower)?)?;
         self.resume()
     }
 

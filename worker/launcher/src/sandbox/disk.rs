@@ -220,7 +220,10 @@ fn try_mount(file: &Path) -> io::Result<OwnedFd> {
         LoopDevice::try_open(file)?.into()
     };
     let mut mapped = MappedDevice::open(file)?;
-    if mapped.is_none() && !Path::new(&lower.path.replace("/dev", "/sys/fs/ext4")).exists() {
+    if mapped.is_none() && is_replica {
+        // Its target rejects requests to zero blocks, so ext4 writes the zeros. The loop devices would punch holes (invariant 1).
+        mapped = Some(MappedDevice::create_origin(file, &lower.device)?.ok_or(io::ErrorKind::Unsupported)?);
+    } else if mapped.is_none() && !Path::new(&lower.path.replace("/dev", "/sys/fs/ext4")).exists() {
         // Without it, snapshots are copies. The kernel lets either ext4 or device-mapper hold the loop device, so no second file
         // system can result, and no write can bypass a snapshot.
         mapped = MappedDevice::create_origin(file, &lower.device).unwrap_or_else(|error| {

@@ -324,6 +324,8 @@ pub(crate) enum MapperCommand {
     Resume = 6,
     LoadTable = 9,
     TableStatus = 12,
+    /// Takes the name of a target instead of a device, and loads its module.
+    TargetVersion = 17,
 }
 
 /// `struct dm_ioctl`, followed by one `struct dm_target_spec` and that target's parameters or status.
