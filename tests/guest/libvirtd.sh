@@ -11,6 +11,19 @@ hide_directory() {
     mount --bind "$work/host$1" "$1"
 }
 
+# libvirt detects KVM with root's access, but a guest runs as a member of the group kvm. A container has no udev, which would give
+# that group the device. Without the device, the guests are emulated. A mount on it would fail when libvirt creates a guest's /dev.
+hide_inaccessible_kvm() {
+    local devices=$work/host/dev directory
+    [ -e /dev/kvm ] && ! setpriv --reuid nobody --regid kvm --clear-groups test -w /dev/kvm || return 0
+    mount --mkdir -t tmpfs -o mode=755 tmpfs "$devices"
+    cp -a --one-file-system /dev/. "$devices"
+    rm "$devices/kvm"
+    for directory in pts shm; do mount --bind "/dev/$directory" "$devices/$directory"; done
+    umount --lazy /dev
+    mount --move "$devices" /dev
+}
+
 set_up_libvirt() {
     local directory lock
     # Two scripts would give their guests the same user IDs, and userdel fails while any process of the host has the ID.
@@ -28,6 +41,7 @@ set_up_libvirt() {
     for directory in /var/lib/libvirt/{qemu,images,dnsmasq,swtpm} /var/lib/swtpm-localca /var/cache/libvirt /var/log/{libvirt/qemu,swtpm}; do
         hide_directory "$directory"
     done
+    hide_inaccessible_kvm
     # Docker sets this policy.
     iptables --policy FORWARD DROP
     virtlogd --daemon
