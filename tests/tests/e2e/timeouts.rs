@@ -108,3 +108,45 @@ fn worker_keeps_its_tasks_when_its_restart_takes_longer_than_the_node_timeout() 
     assert_eq!(node()["state_since"], before["state_since"]);
     assert_eq!(cluster.pids("web"), tasks);
 }
+
+/// Returns the IP address of the manager with which a worker has opened its latest session.
+fn manager_of(cluster: &TestCluster, worker: &str) -> String {
+    let log = cluster.log(worker);
+    let (_, after) = log
+        .rsplit_once("established a session with a manager manager=\"")
+        .expect("the worker has had a session");
+    let (address, _) = after.split_once(':').expect("an address with a port");
+    address.to_owned()
+}
+
+/// A removal replaces the CA for task certificates. A worker that waits for its manager to become stale does not learn
+/// of the new CA, and rejects the other nodes for longer than their connections wait.
+#[test]
+fn removed_manager_sends_its_workers_away_before_its_state_is_stale() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::with_fast_failover(3, 1);
+    use_longest_timeouts(&cluster);
+    let mut managers = Vec::from(MANAGERS.map(|name| (name, cluster.address(name))));
+    // The first manager loses its key at once. The second keeps it until the end, because its removal needs its vote.
+    for _ in 0..2 {
+        let address = manager_of(&cluster, "worker-1");
+        let position = managers.iter().position(|(_, at)| *at == address);
+        let (removed, _) = managers.remove(position.expect("the session is with a member"));
+        let socket = cluster.socket(managers[0].0);
+        // Without `--clean`, a root CA rotation would move the session too.
+        cluster.ok(&format!(
+            "node rm -y --force --clean {removed} --socket {}",
+            socket.display()
+        ));
+        eventually("the worker has a session with another manager", || {
+            let now = manager_of(&cluster, "worker-1");
+            managers.iter().any(|(_, at)| *at == now).then_some(()).ok_or(now)
+        });
+        cluster.until_logged(
+            removed,
+            "session ended: the leader no longer accepts this manager",
+        );
+    }
+}

@@ -2,6 +2,7 @@
 //! which other modules check the result.
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -39,6 +40,7 @@ pub struct FreshnessMonitor {
     clock: Arc<dyn Clock>,
     clocks: Arc<ClockMonitor>,
     dropped: Arc<Notify>,
+    is_denied: Arc<AtomicBool>,
 }
 
 impl FreshnessMonitor {
@@ -50,6 +52,7 @@ impl FreshnessMonitor {
             clock,
             clocks: Arc::default(),
             dropped: Arc::default(),
+            is_denied: Arc::default(),
         }
     }
 
@@ -57,6 +60,12 @@ impl FreshnessMonitor {
     /// waiter.
     pub async fn root_dropped(&self) {
         self.dropped.notified().await;
+    }
+
+    /// Returns whether the leader has denied this manager's latest request for a read index. That is how a removed
+    /// manager learns of its removal, because it no longer receives the log.
+    pub(crate) fn is_denied(&self) -> bool {
+        self.is_denied.load(Ordering::Relaxed)
     }
 
     /// Returns whether the replica is recent enough to base decisions on.
@@ -197,15 +206,19 @@ impl FreshnessMonitor {
         let leader = self.replica.leadership().borrow().leader?;
         if leader == self.replica.member() {
             let index = self.replica.read_index().await.ok()?;
+            self.is_denied.store(false, Ordering::Relaxed);
             return Some(ReadIndexResponse { index, ahead_ms: 0 });
         }
         let now = self.clock.now_ms();
         let mut client = peers.client(leader)?;
         let call = Box::pin(client.read_index(ReadIndexRequest { now }));
         let response = peers.while_following(leader, call).await?;
-        if response.as_ref().err().and_then(status_error::code) == Some(Code::NotReady) {
+        let error = response.as_ref().err().and_then(status_error::code);
+        if error == Some(Code::NotReady) {
             self.dropped.notify_one();
         }
+        let is_denied = error == Some(Code::UnknownCaller);
+        self.is_denied.store(is_denied, Ordering::Relaxed);
         Some(response.ok()?.into_inner())
     }
 
