@@ -95,12 +95,15 @@ pub(super) async fn task_connections(fixture: &mut AttackFixture) -> AttackResul
     poll_until("the task reaches its upstream", STEP_TIMEOUT, has_connected).await?;
     let path = format!("/stay/sink/{DESCRIPTORS}");
     let response = timeout(STEP_TIMEOUT, get(fixture, PORT, &path)).await;
-    let is_refused = matches!(response, Ok(Ok(response)) if response.contains("refused"));
+    let is_refused = matches!(&response, Ok(Ok(response)) if response.contains("refused"));
     let outcome = check_other_service(fixture, is_refused).await;
     fixture
         .cluster
         .bulkhead(&["--yes", "service", "rm", "greedy"])
         .await?;
+    if !matches!(outcome, Ok(AttackOutcome::Succeeded(_))) {
+        response.context("the task is still opening connections")??;
+    }
     outcome
 }
 
@@ -253,14 +256,17 @@ async fn http2_status(fixture: &AttackFixture, port: u16, path: &str) -> anyhow:
 /// outcome. `is_limited` is true if the proxy has closed or refused one of the attacker's connections.
 async fn check_other_service(fixture: &AttackFixture, is_limited: bool) -> AttackResult {
     let requests = (0..CUSTOMERS).map(|_| get(fixture, VAULT_PORT, "/health"));
-    Ok(
-        match timeout(RESPONSE_TIMEOUT, futures::future::try_join_all(requests)).await {
-            Ok(Ok(responses)) if responses.iter().all(|response| response.ends_with("ok\n")) => {
-                is_limited.then_some(AttackBlockReason::Closed).into()
-            }
-            _ => AttackOutcome::Succeeded("another service on the worker stopped responding".into()),
+    let problem = match timeout(RESPONSE_TIMEOUT, futures::future::try_join_all(requests)).await {
+        Ok(Ok(responses)) => match responses.iter().find(|response| !response.ends_with("ok\n")) {
+            None => return Ok(is_limited.then_some(AttackBlockReason::Closed).into()),
+            Some(response) => format!("responded with {response:?}"),
         },
-    )
+        Ok(Err(error)) => format!("failed: {error}"),
+        Err(_) => format!("did not respond within {RESPONSE_TIMEOUT:?}"),
+    };
+    Ok(AttackOutcome::Succeeded(format!(
+        "another service on the worker {problem}"
+    )))
 }
 
 async fn get(fixture: &AttackFixture, port: u16, path: &str) -> anyhow::Result<String> {
