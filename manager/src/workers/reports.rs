@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bulkhead_platform::rate_limit::{RateLimit, TokenBucket};
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{StatusBatch, TaskObserved, TaskState, TaskStatus, change::Change as Step};
 use bulkhead_proto::{NodeId, TaskId, limits};
@@ -10,15 +11,15 @@ use futures::future::try_join_all;
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::ownership::{self, TaskOwnershipError};
 use crate::replication::proposer::RaftProposer;
 
-/// Time to wait for more task status reports before committing a batch. Each transaction costs a disk flush
-/// on every manager, and starting one task produces three reports.
-const BATCH_DELAY: Duration = Duration::from_millis(15);
+/// Maximum rate of transactions with task status reports. Each costs a disk flush on every manager, so the reports of a
+/// busy cluster wait for each other. The burst covers the start of a few tasks, each of which produces three reports.
+const COMMIT_RATE: RateLimit = RateLimit::events(8, Duration::from_millis(15));
 /// Maximum number of reports in one batch from a worker.
 const MAX_BATCH_REPORTS: usize = 2_000;
 /// Maximum size of one chunk of reports: half of the transaction limit.
@@ -125,18 +126,57 @@ pub struct StatusReportSender(mpsc::Sender<StatusReportBatch>);
 /// The loop that commits the workers' task status reports to Raft. It receives them from [`StatusReportSender`].
 #[derive(Debug)]
 pub struct StatusReportCommitter {
-    inbox: mpsc::Receiver<StatusReportBatch>,
+    queue: StatusReportQueue,
     proposer: RaftProposer,
+}
+
+/// Groups the submitted reports into transactions, at no more than [`COMMIT_RATE`].
+#[derive(Debug)]
+struct StatusReportQueue {
+    inbox: mpsc::Receiver<StatusReportBatch>,
+    commits: TokenBucket,
+    /// The origin of the times in `commits`.
+    created: Instant,
+}
+
+impl StatusReportQueue {
+    fn new() -> (StatusReportSender, Self) {
+        let (sender, inbox) = mpsc::channel(1_024);
+        let queue = Self {
+            inbox,
+            commits: TokenBucket::new(COMMIT_RATE),
+            created: Instant::now(),
+        };
+        (StatusReportSender(sender), queue)
+    }
+
+    /// Returns the reports of the next transaction, or `None` if all senders are gone. Cancel-safe.
+    async fn next(&mut self) -> Option<Vec<StatusReportBatch>> {
+        let wait = self.commits.wait_time(self.created.elapsed());
+        if !wait.is_zero() {
+            sleep(wait).await;
+        }
+        let first = self.inbox.recv().await?;
+        self.commits.spend(1, self.created.elapsed());
+        let mut bytes = first.bytes;
+        let mut count = first.reports.len();
+        let mut batch = vec![first];
+        // One more chunk, of at most MAX_CHUNK_BYTES and MAX_BATCH_REPORTS, still fits in a transaction.
+        while bytes < MAX_CHUNK_BYTES / 2 && count < MAX_BATCH_REPORTS {
+            let Ok(next) = self.inbox.try_recv() else { break };
+            bytes += next.bytes;
+            count += next.reports.len();
+            batch.push(next);
+        }
+        Some(batch)
+    }
 }
 
 /// Creates a queue for workers' task status reports. Returns its sender, and the background task that commits
 /// the reports. The transactions name this manager as their actor, and each report names its worker.
 pub fn reports(proposer: RaftProposer) -> (StatusReportSender, StatusReportCommitter) {
-    let (sender, inbox) = mpsc::channel(1_024);
-    (
-        StatusReportSender(sender),
-        StatusReportCommitter { inbox, proposer },
-    )
+    let (sender, queue) = StatusReportQueue::new();
+    (sender, StatusReportCommitter { queue, proposer })
 }
 
 impl StatusReportSender {
@@ -166,24 +206,13 @@ impl StatusReportCommitter {
     pub async fn run(mut self, stop: CancellationToken) {
         let mut in_flight = JoinSet::new();
         loop {
-            let first = tokio::select! {
+            let batch = tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
                 Some(_) = in_flight.join_next() => continue,
-                first = self.inbox.recv(), if in_flight.len() < MAX_IN_FLIGHT => first,
+                batch = self.queue.next(), if in_flight.len() < MAX_IN_FLIGHT => batch,
             };
-            let Some(first) = first else { return };
-            sleep(BATCH_DELAY).await;
-            let mut bytes = first.bytes;
-            let mut count = first.reports.len();
-            let mut batch = vec![first];
-            // One more chunk, of at most MAX_CHUNK_BYTES and MAX_BATCH_REPORTS, still fits in a transaction.
-            while bytes < MAX_CHUNK_BYTES / 2 && count < MAX_BATCH_REPORTS {
-                let Ok(next) = self.inbox.try_recv() else { break };
-                bytes += next.bytes;
-                count += next.reports.len();
-                batch.push(next);
-            }
+            let Some(batch) = batch else { return };
             in_flight.spawn(commit(self.proposer.clone(), batch));
         }
     }
@@ -211,5 +240,51 @@ async fn commit(proposer: RaftProposer, batch: Vec<StatusReportBatch>) {
         }
         // The sessions close, and the workers send their reports again.
         Err(error) => tracing::error!(%error, "failed to commit the workers' task status reports to Raft"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn submit(sender: &StatusReportSender) {
+        let batch = StatusReportBatch {
+            reports: vec![TaskObserved::default()],
+            bytes: 1,
+            done: oneshot::channel().0,
+        };
+        sender.0.try_send(batch).expect("room in the queue");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_of_an_idle_cluster_do_not_wait() {
+        let (sender, mut queue) = StatusReportQueue::new();
+        for _task in 0..10 {
+            let started = Instant::now();
+            for _report in 0..3 {
+                submit(&sender);
+                assert_eq!(queue.next().await.expect("a sender").len(), 1);
+            }
+            assert_eq!(started.elapsed(), Duration::ZERO);
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_of_a_busy_cluster_share_transactions() {
+        const REPORTS: usize = 1_500;
+        let (sender, mut queue) = StatusReportQueue::new();
+        tokio::spawn(async move {
+            for _ in 0..REPORTS {
+                submit(&sender);
+                sleep(Duration::from_millis(1)).await;
+            }
+        });
+        let mut sizes = Vec::new();
+        while let Some(batch) = queue.next().await {
+            sizes.push(batch.len());
+        }
+        assert_eq!(sizes.iter().sum::<usize>(), REPORTS);
+        assert!(sizes.len() <= 8 + REPORTS / 15, "{} transactions", sizes.len());
     }
 }
