@@ -420,6 +420,19 @@ mod tests {
     use bulkhead_proto::wire::ServiceSpec;
     use tokio::net::TcpStream;
 
+    /// A future is as large as its largest state, and a connection keeps it until it closes.
+    #[test]
+    fn connection_has_no_room_for_a_tls_handshake() {
+        fn bytes_of<A, B, C, D, F>(_function: fn(A, B, C, D) -> F) -> usize {
+            size_of::<F>()
+        }
+        let bytes = bytes_of(LocalTask::connect);
+        assert!(
+            bytes <= 5 << 10,
+            "{bytes} bytes; box the large future that it awaits"
+        );
+    }
+
     #[tokio::test]
     async fn open_connection_does_not_keep_an_old_routing_table_in_memory() {
         let launcher = LauncherConnection::in_process(|_calls, _events| async move { Ok(()) });

@@ -228,7 +228,8 @@ impl ServiceMesh {
                 };
                 let client = budget::tunnel_client(&source_svid.workload.path, publisher);
                 drop(table);
-                connect(self, &source_svid, client, server, at).await?
+                // Without the box, every connection would have room for a TLS handshake for as long as it is open.
+                Box::pin(connect(self, &source_svid, client, server, at)).await?
             }
         };
         let request = request.body(()).map_err(io::Error::other)?;

@@ -292,17 +292,27 @@ impl InboundConnection<ApplicationDatagrams> {
 
 impl InboundConnection<ApplicationConnection> {
     /// Proxies traffic between the client and the application, as far as the policy allows.
-    pub(crate) async fn proxy<C: ProxiedStreamEndpoint>(self, client: C, permit: &Arc<ConnectionPermit>) {
+    pub(crate) async fn proxy<C: ProxiedStreamEndpoint>(mut self, client: C, permit: &Arc<ConnectionPermit>) {
         if let Some(server) = self.server.stream() {
             permit.watch_socket(server);
         }
-        let Some(site) = &self.tls else {
-            return self.proxy_plaintext(client, permit).await;
-        };
+        match self.tls.take() {
+            None => self.proxy_plaintext(client, permit).await,
+            // The box keeps the memory of a connection without TLS small.
+            Some(certificate) => self.proxy_tls(client, certificate, permit).boxed().await,
+        }
+    }
+
+    async fn proxy_tls<C: ProxiedStreamEndpoint>(
+        self,
+        client: C,
+        certificate: IngressCertificate,
+        permit: &Arc<ConnectionPermit>,
+    ) {
         permit.change_cost(|cost| cost.bytes += budget::TLS_BYTES);
         let accepting = async {
             let handshake = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), client).await?;
-            let config = site.config(handshake.client_hello().alpn().into_iter().flatten());
+            let config = certificate.config(handshake.client_hello().alpn().into_iter().flatten());
             handshake.into_stream(config).await
         };
         match timeout(HANDSHAKE_TIMEOUT, accepting).await {
