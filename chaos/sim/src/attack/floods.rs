@@ -30,6 +30,8 @@ const IDLE_PORT: u16 = 11;
 /// Time within which a legitimate client must be served. It is shorter than the timeout of a TLS handshake, so that
 /// waiting for the attacker's connections to time out does not count.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time that an attacker gets to use up the proxy's budget. That is slow on an emulated CPU, and is no result of the attack.
+const FILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of legitimate clients that must be served at the same time.
 const CUSTOMERS: usize = 10;
 
@@ -94,7 +96,7 @@ pub(super) async fn task_connections(fixture: &mut AttackFixture) -> AttackResul
     };
     poll_until("the task reaches its upstream", STEP_TIMEOUT, has_connected).await?;
     let path = format!("/stay/sink/{DESCRIPTORS}");
-    let response = timeout(STEP_TIMEOUT, get(fixture, PORT, &path)).await;
+    let response = timeout(FILL_TIMEOUT, get(fixture, PORT, &path)).await;
     let is_refused = matches!(&response, Ok(Ok(response)) if response.contains("refused"));
     let outcome = check_other_service(fixture, is_refused).await;
     fixture
@@ -183,8 +185,6 @@ pub(super) async fn unread_sockets(fixture: &mut AttackFixture) -> AttackResult 
     const PORT: u16 = 18_084;
     /// The proxy's estimates for this many connections fit into its budget, but 170 KiB of buffers for each exceed it.
     const CONNECTIONS: u16 = 384;
-    /// An emulated CPU is slow to forward as much data as the budget holds.
-    const FILL_TIMEOUT: Duration = Duration::from_secs(300);
     fixture.vault().await?;
     let worker = &mut fixture.cluster.workers[0];
     worker.stop().await?;
