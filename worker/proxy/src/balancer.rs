@@ -70,9 +70,10 @@ impl LoadBalancer {
         }
     }
 
-    /// Returns the number of backends (service replicas) in the balancer.
-    pub(crate) fn len(&self) -> usize {
-        self.replicas.len()
+    /// Returns whether there is a backend besides `failed` and those in `tried`.
+    pub(crate) fn has_untried(&self, failed: Backend, tried: &[Backend]) -> bool {
+        let mut backends = self.replicas.iter().map(|replica| replica.backend);
+        backends.any(|backend| backend != failed && !tried.contains(&backend))
     }
 
     /// Picks the replica for one connection. A replica in `tried` is picked only if there is no other. Among the
@@ -254,7 +255,7 @@ mod tests {
         assert_eq!(balancer.acquire(&[], &BTreeSet::new()), Some(backend(2)));
         balancer.set(&[backend(2)]);
         balancer.release(backend(1));
-        assert_eq!(balancer.len(), 1);
+        assert_eq!(balancer.replicas.len(), 1);
     }
 
     proptest! {

@@ -125,7 +125,9 @@ impl IngressProxy {
     /// opened, so that the error can appear in the status of the tasks that publish them. The next call tries
     /// to open those ports again. A listen address that this node lacks is no error, because another node may have it.
     pub(crate) fn publish(&mut self, wanted: &BTreeMap<BindAddress, Vec<Backend>>) -> PortErrors {
-        self.ports.retain(|bind, _| wanted.contains_key(bind));
+        for (_, closed) in self.ports.extract_if(.., |bind, _| !wanted.contains_key(bind)) {
+            lock(&closed.balancer).set(&[]); // ends the connections that wait for a replica
+        }
         self.foreign.clear();
         let mut failed = PortErrors::new();
         for (&bind, backends) in wanted {

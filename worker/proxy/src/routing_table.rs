@@ -181,6 +181,8 @@ pub struct TaskRoutes {
     pub(crate) egress: Vec<EgressDestination>,
     /// The task's ports that are published on every worker.
     pub(crate) published: BTreeSet<HostPort>,
+    /// Whether the task is being stopped.
+    is_stopping: bool,
     /// Whether the task may use the Workload API.
     pub(crate) workload_api: bool,
     /// Whether the task may use the discovery API.
@@ -244,6 +246,7 @@ impl TaskRoutes {
                 .collect(),
             upstreams: upstreams.clone(),
             published: published.collect(),
+            is_stopping: false,
             workload_api: *workload_api,
             has_discovery_access: *cluster_api,
             ingress_certs: BTreeMap::new(),
@@ -408,9 +411,8 @@ impl RoutingTable {
                 spec,
                 certificates,
                 own_names,
-                // Only the listeners of published ports use these.
-                ready: _,
-                stopping: _,
+                stopping,
+                ready: _,       // only the listeners of published ports use this
                 route_ports: _, // only the site table uses these
             } = local;
             let task = TaskId::try_from(&task_id[..]).ok()?;
@@ -428,6 +430,7 @@ impl RoutingTable {
             let task_routes = TaskRoutes {
                 ingress_certs: certificates.iter().filter_map(site).collect(),
                 own_names: own_names.clone(),
+                is_stopping: *stopping,
                 ..TaskRoutes::of_task(task, service, spec.as_ref()?, &services, before)
             };
             Some((task, task_routes))
@@ -502,6 +505,13 @@ impl RoutingTable {
     /// Returns the routes of a local task. Fails if the task has just exited.
     pub(crate) fn task_routes(&self, task: TaskId) -> io::Result<&TaskRoutes> {
         Ok(self.local_tasks.get(&task).ok_or(io::ErrorKind::NotConnected)?)
+    }
+
+    /// Returns whether a task does not run on this node, or is being stopped. A client that chooses it has outdated endpoints.
+    pub(crate) fn has_departed(&self, task: TaskId) -> bool {
+        self.local_tasks
+            .get(&task)
+            .is_none_or(|routes| routes.is_stopping)
     }
 
     /// Returns the service or task that the virtual IP address and port `to` refer to, if the task `source`

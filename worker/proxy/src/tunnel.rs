@@ -104,6 +104,8 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error with which another node reports that it cannot accept a connection yet, because its launcher
 /// process is restarting, or because the launcher or the task is too slow.
 pub(crate) const LAUNCHER_RESTARTING: io::ErrorKind = io::ErrorKind::ResourceBusy;
+/// The error with which another node reports that a task accepts no connection because it is stopping or gone.
+pub(crate) const TASK_DEPARTED: io::ErrorKind = io::ErrorKind::NotFound;
 
 /// The source of a connection.
 #[derive(Debug, Clone, Copy)]
@@ -250,6 +252,7 @@ fn status_of(error: io::ErrorKind) -> StatusCode {
     match error {
         io::ErrorKind::InvalidInput => StatusCode::BAD_REQUEST,
         io::ErrorKind::PermissionDenied => StatusCode::FORBIDDEN,
+        TASK_DEPARTED => StatusCode::GONE,
         // A launcher is slow to send sockets just after its restart, or in a burst of connections. The caller tries again.
         LAUNCHER_RESTARTING | io::ErrorKind::TimedOut => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::BAD_GATEWAY,
@@ -261,6 +264,7 @@ fn stream_of(status: StatusCode, stream: TunnelStream) -> io::Result<TunnelStrea
     match status {
         StatusCode::OK => Ok(stream),
         StatusCode::FORBIDDEN => Err(io::ErrorKind::PermissionDenied.into()),
+        StatusCode::GONE => Err(TASK_DEPARTED.into()),
         StatusCode::SERVICE_UNAVAILABLE => Err(LAUNCHER_RESTARTING.into()),
         _ => Err(io::ErrorKind::ConnectionRefused.into()),
     }
@@ -593,7 +597,7 @@ async fn open_inbound(
 ) -> io::Result<Either<InboundConnection<ApplicationConnection>, InboundConnection<ApplicationDatagrams>>> {
     // `ping_through_tunnel` relies on this check being the first.
     let table = mesh.table();
-    let task_routes = table.task_routes(destination)?;
+    let task_routes = table.task_routes(destination).map_err(|_| TASK_DEPARTED)?;
     let port = request.uri.port_u16();
     let port = port.filter(|_| request.method == Method::CONNECT);
     let port = port.ok_or(io::ErrorKind::InvalidInput)?;
@@ -650,7 +654,10 @@ async fn open_unless_restarting(
     };
     tokio::select! {
         biased;
-        inbound = inbound => inbound?,
+        inbound = inbound => inbound?.map_err(|error| {
+            let has_departed = error.kind() != io::ErrorKind::PermissionDenied && mesh.table().has_departed(destination);
+            if has_departed { TASK_DEPARTED.into() } else { error }
+        }),
         () = restarting => Err(LAUNCHER_RESTARTING.into()),
     }
 }

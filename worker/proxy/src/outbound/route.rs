@@ -8,12 +8,14 @@ use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::{InboundConnection, TaskSocket, wait_for_table};
 use crate::inbound::connect::{self, ClientKind};
 use crate::mesh::ServiceMesh;
+use crate::routing_table::ReplicaSelection;
 use crate::stats::ServiceGraphEdge;
-use crate::tunnel::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING, TunnelStream};
+use crate::tunnel::{CONNECT_TIMEOUT, ConnectionOrigin, LAUNCHER_RESTARTING, TASK_DEPARTED, TunnelStream};
 use crate::udp;
 use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::port::HostPort;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -30,9 +32,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum time a connection waits for a replica whose launcher is restarting.
 const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time a connection waits for a tunnel whose ends reject each other's certificates. After a key ring rotation,
-/// the nodes learn the new issuer at different times. The workers of a removed manager must first find another manager.
-const NEW_ISSUER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time a connection waits while one of two nodes is outdated: it lacks the issuer of the other's certificate, or
+/// knows only replicas that an update has replaced. A worker whose manager is silent or removed must first find another one.
+const OUTDATED_NODE_TIMEOUT: Duration = HeartbeatTimeouts::DEFAULT.node;
 
 /// Returns whether a tunnel may have failed because one end does not trust the issuer of the other end's certificate yet.
 /// In TLS 1.3, a client learns that its certificate was rejected only when it uses the connection.
@@ -189,7 +191,6 @@ impl ServiceMesh {
         from: ConnectionOrigin,
         balancer: &'a Mutex<LoadBalancer>,
     ) -> Result<(BackendLoadGuard<&'a Mutex<LoadBalancer>>, BackendConnection<S>), io::ErrorKind> {
-        let replicas = lock(balancer).len();
         let (mut attempts, mut last) = (
             ConnectAttempts::new(Instant::now()),
             io::ErrorKind::HostUnreachable,
@@ -213,16 +214,33 @@ impl ServiceMesh {
             };
             tracing::debug!(task.id = %backend.task, %error, "could not connect to a replica of the destination service");
             lock(balancer).record_failure(backend);
-            last = error.kind();
-            let has_untried = attempts.tried.len() + 1 < replicas;
-            if !attempts.wait_for_retry(self, backend, last, has_untried).await {
+            last = match error.kind() {
+                TASK_DEPARTED => io::ErrorKind::ConnectionRefused,
+                other => other,
+            };
+            let has_untried = lock(balancer).has_untried(backend, &attempts.tried);
+            if !attempts
+                .wait_for_retry(self, backend, error.kind(), has_untried)
+                .await
+            {
                 break;
             }
+            self.follow_slot(from, balancer);
         }
         if let (ConnectionOrigin::External(client), Some(backend)) = (from, attempts.tried.last()) {
             self.record_unreached_node(HostPort::new(client.port, S::UDP), *backend);
         }
         Err(last)
+    }
+
+    /// Updates the balancer of a connection to one replica's address. Unlike that of a service, nothing else does.
+    fn follow_slot(&self, from: ConnectionOrigin, balancer: &Mutex<LoadBalancer>) {
+        if let ConnectionOrigin::Task { task, to } = from
+            && let Some(target) = self.table().resolve_target(task, to)
+            && let ReplicaSelection::Slot(backend) = target.replicas
+        {
+            lock(balancer).set(backend.as_slice());
+        }
     }
 
     /// Counts the failed connection of a client of the published `port`, unless it has reached the backend's node, which
@@ -270,12 +288,15 @@ impl ConnectAttempts {
             None => mesh.runtime.is_disconnected() && error == io::ErrorKind::TimedOut,
             Some(_) => error == LAUNCHER_RESTARTING,
         };
-        let awaits_issuer = backend.node_address.is_some() && is_certificate_rejection(&error.into());
+        let is_outdated = backend.node_address.is_some()
+            && (error == TASK_DEPARTED || is_certificate_rejection(&error.into()));
         let elapsed = self.started.elapsed();
         let is_waiting = (awaits_launcher && elapsed < LAUNCHER_RESTART_TIMEOUT)
-            || (awaits_issuer && elapsed < NEW_ISSUER_TIMEOUT);
+            || (is_outdated && elapsed < OUTDATED_NODE_TIMEOUT);
         self.failures += usize::from(!is_waiting);
-        self.tried.push(backend);
+        if !self.tried.contains(&backend) {
+            self.tried.push(backend);
+        }
         if error == io::ErrorKind::TimedOut {
             self.timeout = MAX_CONNECT_TIMEOUT.min(self.timeout + CONNECT_TIMEOUT);
         }
@@ -284,6 +305,7 @@ impl ConnectAttempts {
                 return false;
             }
             io::ErrorKind::ConnectionRefused | io::ErrorKind::HostUnreachable => {}
+            TASK_DEPARTED if has_untried => {}
             // The replica's node may not have received the policy or the task's certificate yet.
             _ => sleep(RETRY_DELAY).await,
         }

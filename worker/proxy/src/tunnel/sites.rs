@@ -6,7 +6,8 @@
 
 use super::receiver::{StreamReceiver, buffer_during};
 use super::{
-    CLIENT_HEADER, ENTRY_PORT_HEADER, TunnelStream, header, open_unless_restarting, status_of, stream_of,
+    CLIENT_HEADER, ENTRY_PORT_HEADER, TASK_DEPARTED, TunnelStream, header, open_unless_restarting, status_of,
+    stream_of,
 };
 use crate::balancer::Backend;
 use crate::inbound::application::ApplicationConnection;
@@ -413,6 +414,9 @@ impl RoutedPortAccess {
     }
 
     async fn open(&self, client: ExternalClient) -> io::Result<InboundConnection<ApplicationConnection>> {
+        if !self.mesh.table().local_tasks.contains_key(&self.task) {
+            return Err(TASK_DEPARTED.into());
+        }
         let sites = self.mesh.sites.subscribe();
         let granted = wait_for_sites(&sites, |table| {
             self.grant(table)

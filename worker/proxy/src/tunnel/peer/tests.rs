@@ -184,6 +184,41 @@ async fn connection_waits_until_both_ends_know_the_new_issuer() {
     }
 }
 
+#[tokio::test]
+async fn connection_waits_for_the_replacement_of_a_replica_that_is_gone() {
+    let (outdated, current) = (TwoNodeTestMesh::start().await, TwoNodeTestMesh::start().await);
+    outdated.server.table.send_replace(Arc::default());
+    let backend_at = |at| Backend {
+        task: id(SERVER),
+        port: 80,
+        node_address: Some(at),
+    };
+    // The policy of the replacement allows no client, so a denial shows that it was reached.
+    for (replacements, expected) in [
+        (vec![backend_at(current.at)], io::ErrorKind::PermissionDenied),
+        (Vec::new(), io::ErrorKind::ConnectionRefused),
+    ] {
+        let client = start_node(CLIENT, current.epoch.subscribe()).await;
+        let balancer = Mutex::new(LoadBalancer::default());
+        lock(&balancer).set(&[backend_at(outdated.at)]);
+        let from = ConnectionOrigin::Task {
+            task: id(CLIENT),
+            to: "127.0.0.1:80".parse().expect("an address"),
+        };
+        let flow = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let late_endpoints = async {
+            sleep(Duration::from_secs(1)).await; // longer than the usual attempts take
+            lock(&balancer).set(&replacements);
+        };
+        let permit = permit(&large_budget());
+        let (result, ()) = tokio::join!(
+            Box::pin(client.proxy_udp(flow, from, &balancer, &permit)),
+            late_endpoints
+        );
+        assert_eq!(result, Err(expected));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn external_client_counts_as_failed_on_the_node_that_cannot_reach_the_replica() {
     let mesh = start_node(CLIENT, watch::channel(1).1).await;
