@@ -445,7 +445,8 @@ fn stage_of(state: &State, service: &Service, index: u64, now_ms: i64) -> Result
             .fallible_revision()
             .is_some_and(|part| newest > part.spec_version);
     if has_rolled_back || status.state() == UpdateState::Paused {
-        let failed = tasks().filter(|task| update::has_failed(task, update::must_stay_up(service)));
+        let must_stay_up = update::must_stay_up(state, service);
+        let failed = tasks().filter(|task| update::has_failed(task, must_stay_up));
         return Err(failure(&status.message, failed.max_by_key(|task| task.version())));
     }
     let summary = summarize_replicas(state, service, spec, index);

@@ -171,6 +171,7 @@ struct ReconcilePass<'a> {
     rules: PlacementRules<'a>,
     /// The spec versions that have the latest task template, once they were needed.
     up_to_date: OnceCell<BTreeSet<u64>>,
+    must_stay_up: OnceCell<bool>,
     now_ms: i64,
     /// Number of terminated tasks to keep per slot.
     history: usize,
@@ -200,6 +201,7 @@ impl<'a> ReconcilePass<'a> {
             monitor: MonitorStatus::of(state, service, check, uptimes, now_ms),
             rules: PlacementRules::of(state, service),
             up_to_date: OnceCell::new(),
+            must_stay_up: OnceCell::new(),
             now_ms,
             history: match usize::try_from(history).unwrap_or(usize::MAX) {
                 0 => limits::TASK_HISTORY,
@@ -364,7 +366,7 @@ impl<'a> ReconcilePass<'a> {
                 .collect(),
             None => desired.iter().collect(),
         };
-        let progress = progress.get_or_insert_with(|| UpdateProgress::new(self.service));
+        let progress = progress.get_or_insert_with(|| UpdateProgress::new(self.state, self.service));
         for slot in changed {
             let tasks = slots.get(&slot).map_or(&[][..], Vec::as_slice);
             let tasks = match self.postponing_node(tasks).map(wire::Node::status) {
@@ -429,7 +431,9 @@ impl<'a> ReconcilePass<'a> {
     }
 
     fn has_failed(&self, task: &wire::Task) -> bool {
-        update::has_failed(task, update::must_stay_up(self.service))
+        let must_stay_up = || update::must_stay_up(self.state, self.service);
+        let is_complete = task.state() == wire::TaskState::Complete;
+        update::has_failed(task, is_complete && *self.must_stay_up.get_or_init(must_stay_up))
     }
 
     /// Returns whether the task has the latest task template.

@@ -18,14 +18,18 @@ use std::collections::BTreeSet;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{self, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState};
-use bulkhead_raft::state::{State, current_spec};
+use bulkhead_proto::wire::{
+    self, DependencyState, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState,
+};
+use bulkhead_raft::state::{State, StateObject as _, current_spec};
 
+use self::pace::has_health_check;
 pub(crate) use self::pace::{UpdatePace, has_slot_identity, is_health_conclusive, writes_volume};
-use self::progress::SlotPhase;
 pub(crate) use self::progress::UpdateProgress;
+use self::progress::{SlotPhase, attempted_versions};
 use super::cron::DueCronRuns;
 use super::replicated::{Slots, can_overlap_when_moved};
+use super::revision;
 use crate::workers::uptime::{self, ConfirmedUptimes, Uptimes};
 
 /// The message of an update that has completed without evidence about its responses.
@@ -313,9 +317,9 @@ fn keep_monitoring(
         update.wake_at_ms = Some(until);
         return update;
     }
-    let latest_version = service.versions.last().map_or(0, |version| version.number);
+    let attempted = attempted_versions(service);
     let tasks = crate::queries::replica_tasks(monitor.state, service);
-    for task in tasks.filter(|task| task.is_serving() && task.spec_version == latest_version) {
+    for task in tasks.filter(|task| task.is_serving() && attempted.contains(&task.spec_version)) {
         // A worker without a manager restarts a task itself and reports no crash, so the new run gets a whole period.
         let until = match task.status.as_ref().map_or(0, |status| status.restarts) {
             0 => until,
@@ -374,12 +378,47 @@ pub(crate) fn delay_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64
 
 /// Returns whether the service is a server, whose tasks fail even if they exit with 0. A job that another service waits for may
 /// share the health check of its application, and is no server.
-pub(crate) fn must_stay_up(service: &wire::Service) -> bool {
-    let is_awaited = service.revisions.last().is_some_and(|part| part.is_job);
-    current_spec(service).is_some_and(|spec| {
-        bulkhead_proto::restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any
-            || (can_overlap_when_moved(spec) && spec.job.is_none() && !is_awaited)
-    })
+///
+/// The spec alone does not tell if the check is that of the image, or the service runs at most once. Its earlier tasks then do.
+pub(crate) fn must_stay_up(state: &State, service: &wire::Service) -> bool {
+    let Some(spec) = current_spec(service) else {
+        return false;
+    };
+    if bulkhead_proto::restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any {
+        return true;
+    }
+    if spec.job.is_some() || spec.schedule.is_some() {
+        return false;
+    }
+    if can_overlap_when_moved(spec) {
+        return !service.revisions.last().is_some_and(|part| part.is_job);
+    }
+    (!spec.ports.is_empty() || !spec.ingress.is_empty() || has_health_check(state, spec))
+        && replaces_server(state, service)
+        && !is_awaited(state.services().filter_map(current_spec), &spec.name)
+}
+
+/// Returns whether one of `specs` depends on the completion of the service `name`.
+pub(crate) fn is_awaited<'a>(specs: impl IntoIterator<Item = &'a wire::ServiceSpec>, name: &str) -> bool {
+    let mut dependencies = specs.into_iter().flat_map(|spec| &spec.depends_on);
+    dependencies
+        .any(|dependency| dependency.service == name && dependency.state() == DependencyState::Completed)
+}
+
+/// Returns whether an outdated task of the service runs, or the last one that has run was stopped by the cluster. A task has a
+/// process ID only once it has passed its health check.
+fn replaces_server(state: &State, service: &wire::Service) -> bool {
+    let up_to_date = revision::up_to_date_versions(service);
+    let has_run = |task: &&wire::Task| task.status.as_ref().is_some_and(|status| status.pid != 0);
+    let outdated = || {
+        let tasks = crate::queries::replica_tasks(state, service);
+        tasks.filter(|task| !up_to_date.contains(&task.spec_version))
+    };
+    outdated().any(|task| task.state() == TaskState::Running)
+        || outdated()
+            .filter(has_run)
+            .max_by_key(|task| task.version())
+            .is_some_and(|task| task.state() == TaskState::Shutdown)
 }
 
 /// Returns whether the task counts as a failure of the rolling update of its service, which may have to [stay up](must_stay_up).

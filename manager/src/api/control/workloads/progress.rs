@@ -150,7 +150,7 @@ pub(crate) fn summarize_replicas(
     let rules = StartRules {
         current_versions: revision::up_to_date_versions(service),
         spec,
-        must_stay_up: update::must_stay_up(service),
+        must_stay_up: update::must_stay_up(state, service),
         exits_after,
     };
     let describe = |slot, newest: Option<&Task>| ReplicaProgress {

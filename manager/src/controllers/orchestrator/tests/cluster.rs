@@ -303,6 +303,11 @@ impl TestCluster {
             state: state.into(),
             at: self.now_ms,
             exit_code: (state == TaskState::Failed).then_some(1),
+            pid: task
+                .status
+                .as_ref()
+                .map_or(0, |status| status.pid)
+                .max(u32::from(state == TaskState::Running)),
             ..Default::default()
         };
         self.report(task, status);

@@ -2,14 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use bulkhead_proto::ServiceId;
 use bulkhead_proto::wire::{
-    Cluster, DesiredState, FailureAction, HealthCheck, RestartCondition, RestartPolicy, RevisionState,
-    ServiceSpec, StackRevision, Task, TaskState, TaskStatus, UpdatePolicy, UpdateState,
+    Cluster, DesiredState, FailureAction, HealthCheck, Image, ImageConfig, RestartCondition, RestartPolicy,
+    RevisionState, ServiceSpec, StackRevision, Task, TaskState, TaskStatus, UpdatePolicy, UpdateState,
 };
 use proptest::prelude::*;
 
-use super::cluster::{TestCluster, update_state};
+use super::cluster::{SERVICE, TestCluster, update_state};
 use crate::controllers::leader::WorkQueue;
+use crate::controllers::orchestrator::revision;
 
 const MONITOR_MS: i64 = 5_000;
 
@@ -221,6 +223,88 @@ fn job_that_is_waited_for_may_exit_although_it_has_a_health_check() {
         cluster.observe(&cluster.latest_task(1), TaskState::Complete);
         cluster.settle();
         assert_eq!(update_state(&cluster), Some(expected));
+    }
+}
+
+/// Lets the workers act while no time passes. A task that would pass its health check enters `instead` or stays starting.
+fn run_without_passing(cluster: &mut TestCluster, instead: Option<TaskState>) {
+    for _ in 0..30 {
+        cluster.settle();
+        for (task, next) in cluster.next_reports() {
+            if let Some(next) = if next == TaskState::Running {
+                instead
+            } else {
+                Some(next)
+            } {
+                cluster.observe(&task, next);
+            }
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn version_that_exits_before_its_check_passes_fails_exactly_if_it_replaces_a_server(
+        replicas in 1_u32..=3,
+        (is_check_in_image, once) in prop::sample::select(vec![(true, false), (false, true), (true, true)]),
+        first in prop::sample::select(vec![TaskState::Running, TaskState::Starting, TaskState::Complete, TaskState::Failed]),
+        has_job_passed: bool,
+    ) {
+        let restart = Some(RestartPolicy { condition: RestartCondition::None.into(), once, ..Default::default() });
+        let mut spec = ServiceSpec { restart, ..new_spec(replicas, true, UpdatePolicy::default()) };
+        let mut cluster = TestCluster::new(3);
+        if is_check_in_image {
+            spec.image_id = vec![0x1A; 16];
+            let config = Some(ImageConfig { health: spec.health.take(), ..Default::default() });
+            let image = Image { id: spec.image_id.clone(), name: "web:1".into(), config, ..Default::default() };
+            cluster.commit(|step| step.create(image));
+        }
+        let service = revision::create(ServiceId::from_bytes(SERVICE), spec.clone(), cluster.now_ms);
+        cluster.commit(|step| step.create(service));
+        let has_passed = first == TaskState::Running || (has_job_passed && first != TaskState::Starting);
+        run_without_passing(&mut cluster, has_passed.then_some(TaskState::Running));
+        for task in cluster.tasks().iter().filter(|task| task.state() != first) {
+            cluster.observe(task, first);
+        }
+
+        for (version, user) in [(2, "second"), (3, "third")] {
+            cluster.now_ms += 1;
+            cluster.revise(ServiceSpec { user: user.into(), ..spec.clone() });
+            run_without_passing(&mut cluster, Some(TaskState::Complete));
+            let replaced = count_slots(&cluster, |task| task.spec_version == version);
+            let expected = match first {
+                TaskState::Running => (Some(UpdateState::Paused), 1),
+                _ => (Some(UpdateState::Completed), replicas as usize),
+            };
+            prop_assert_eq!((update_state(&cluster), replaced), expected);
+        }
+    }
+
+    #[test]
+    fn retry_fails_exactly_if_a_task_crashes_again(
+        condition in prop::sample::select(vec![RestartCondition::Any, RestartCondition::None]),
+        crashed_slot in prop::option::of(1_u32..=2),
+    ) {
+        let restart = Some(RestartPolicy { condition: condition.into(), ..Default::default() });
+        let spec = ServiceSpec { restart, ..new_spec(2, true, UpdatePolicy::default()) };
+        let mut cluster = updating(2, spec.clone());
+        complete(&mut cluster);
+        cluster.observe(&cluster.latest_task(1), TaskState::Failed);
+        cluster.run(20);
+        prop_assert_eq!(update_state(&cluster), Some(UpdateState::Paused));
+
+        cluster.revise(spec);
+        cluster.now_ms += 1;
+        run_without_passing(&mut cluster, Some(TaskState::Running));
+        prop_assert_eq!(update_state(&cluster), Some(UpdateState::Completed));
+        cluster.now_ms += MONITOR_MS - 1;
+        if let Some(slot) = crashed_slot {
+            cluster.observe(&cluster.latest_task(slot), TaskState::Failed);
+        }
+        cluster.run(20);
+        prop_assert_eq!(update_state(&cluster) == Some(UpdateState::Paused), crashed_slot.is_some());
     }
 }
 

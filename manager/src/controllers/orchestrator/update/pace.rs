@@ -79,7 +79,7 @@ pub(crate) fn is_health_conclusive(state: &State, service: &Service, spec: &Serv
 }
 
 /// Returns whether the spec has a health check, or its image has one on every platform.
-fn has_health_check(state: &State, spec: &ServiceSpec) -> bool {
+pub(super) fn has_health_check(state: &State, spec: &ServiceSpec) -> bool {
     let has_probe =
         |check: &HealthCheck| check.http.is_some() || check.tcp_port != 0 || !check.command.is_empty();
     let is_checked = |image: &Image| {

@@ -4,10 +4,12 @@
 //! from the state and the workers' confirmations, and are rebuilt whenever the service changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use bulkhead_proto::TaskId;
 use bulkhead_proto::object::rollback_target;
 use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task, TaskState};
+use bulkhead_raft::state::State;
 
 use super::super::restart::{self, RestartDecision};
 use super::super::{revision, task};
@@ -36,6 +38,17 @@ pub(super) enum SlotPhase {
     Done { next_at: i64 },
 }
 
+/// Returns the versions whose tasks the service's update must prove: the latest one, and the failed attempts that it retries.
+/// A rollback must prove only its own tasks.
+pub(super) fn attempted_versions(service: &Service) -> RangeInclusive<u64> {
+    let latest = service.versions.last().map_or(0, |version| version.number);
+    let status = service.update.as_ref();
+    if status.is_some_and(|status| status.is_rollback || status.is_requested_rollback) {
+        return latest..=latest;
+    }
+    rollback_target(service).map_or(0, |replaced| replaced.number + 1)..=latest
+}
+
 /// The phases of a service's slots.
 #[derive(Debug)]
 pub(crate) struct UpdateProgress {
@@ -43,6 +56,8 @@ pub(crate) struct UpdateProgress {
     started_at: i64,
     /// The spec versions that have the same task template as the latest one.
     up_to_date: BTreeSet<u64>,
+    /// See [`attempted_versions`].
+    attempted: RangeInclusive<u64>,
     /// If the update monitors responses: the version that it replaces, and when it began.
     origin: Option<(u64, i64)>,
     /// The time from which failures count. A new service may have restarted before it became ready, such as to wait for its database.
@@ -56,7 +71,7 @@ pub(crate) struct UpdateProgress {
 
 impl UpdateProgress {
     /// Creates the progress of a service whose slots have not been observed yet.
-    pub(crate) fn new(service: &Service) -> Self {
+    pub(crate) fn new(state: &State, service: &Service) -> Self {
         let replaced = rollback_target(service).filter(|_| monitors_responses(service));
         let latest_version = service.versions.last().map_or(0, |version| version.number);
         let first_start = service
@@ -67,11 +82,12 @@ impl UpdateProgress {
             latest_version,
             started_at: service.update.as_ref().map_or(0, |update| update.since),
             up_to_date: revision::up_to_date_versions(service),
+            attempted: attempted_versions(service),
             origin: replaced
                 .zip(service.update.as_ref())
                 .map(|(version, update)| (version.number, update.since)),
             failures_since: first_start.map_or(i64::MIN, |update| update.since),
-            must_stay_up: must_stay_up(service),
+            must_stay_up: must_stay_up(state, service),
             queued: BTreeSet::new(),
             proved: BTreeSet::new(),
             open: BTreeMap::new(),
@@ -142,9 +158,16 @@ impl UpdateProgress {
             return SlotPhase::Replacing;
         };
         let is_failed = |task: &&&Task| {
-            task.spec_version == self.latest_version
-                && has_failed(task, self.must_stay_up)
-                && written_at(task) >= self.failures_since
+            let counts = if task.spec_version == self.latest_version {
+                written_at(task) >= self.failures_since
+            } else {
+                // A failure from before the retry is written again when the retry replaces its task.
+                let successor = tasks.iter().find(|next| next.attempt > task.attempt);
+                self.attempted.contains(&task.spec_version)
+                    && written_at(task) > self.started_at
+                    && successor.is_none_or(|next| next.spec_version != self.latest_version)
+            };
+            counts && has_failed(task, self.must_stay_up)
         };
         if let Some(failed) = tasks.iter().find(is_failed) {
             return SlotPhase::Failed {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
-    DependencyState, DeployStackRequest, Image, RevisionState, Service, ServiceSpec, StackChange,
-    StackRevision, Task, TaskState, UpdateState,
+    DeployStackRequest, Image, RevisionState, Service, ServiceSpec, StackChange, StackRevision, Task,
+    TaskState, UpdateState,
 };
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
@@ -21,6 +21,7 @@ use crate::api::control::workloads::services::mark_rollback;
 use crate::controllers::orchestrator::can_overlap_when_moved;
 use crate::controllers::orchestrator::deployment::{end_monitoring, with_deferred_settings};
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
+use crate::controllers::orchestrator::update::is_awaited;
 use crate::health::replica::Replica;
 use crate::images::{ImageRegistry, parse_digest};
 use crate::queries::{claims, feature_version, port_claims, replica_tasks};
@@ -40,13 +41,6 @@ fn final_states(state: &State, service: &Service) -> Vec<TaskState> {
     let newest = Replica::all(spec, &tasks).map(Replica::newest);
     let ended = newest.filter(|task| !task.is_live() && decide(task, spec) == RestartDecision::Nothing);
     ended.map(Task::state).collect()
-}
-
-/// Returns whether one of `specs` depends on the completion of the service `name`.
-fn is_awaited<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, name: &str) -> bool {
-    let mut dependencies = specs.into_iter().flat_map(|spec| &spec.depends_on);
-    dependencies
-        .any(|dependency| dependency.service == name && dependency.state() == DependencyState::Completed)
 }
 
 /// Returns whether every replica of a service has completed, and nothing suggests that it is a server.
@@ -180,7 +174,7 @@ pub(super) fn open<'a>(
             },
             is_job: is_awaited(&request.services, &spec.name)
                 || (is_pruned && unfinished.is_some_and(|part| part.is_job))
-                || old.is_some_and(|old| is_finished_job(state, old)),
+                || (!can_overlap_when_moved(spec) && old.is_some_and(|old| is_finished_job(state, old))),
             spec_version: new.versions.last().map_or(0, |version| version.number),
             index: state.index(),
             value_ids: secrets.chain(configs).collect(),
@@ -350,7 +344,10 @@ pub(super) fn rollback_request(
             .map(String::as_str)
             .collect();
         let cause = if names.is_empty() {
-            "a service's history ends when it is pruned or removed".to_owned()
+            format!(
+                "a service keeps its last {} revisions, and none once it is pruned or removed",
+                limits::MAX_STACK_REVISIONS
+            )
         } else {
             format!(
                 "later deployments have pruned {}",

@@ -116,6 +116,25 @@ fn deployment_fails_if_a_job_that_runs_at_most_once_is_lost() {
 }
 
 #[test]
+fn finished_job_is_no_job_anymore_once_its_spec_is_that_of_a_server() {
+    let mut state = state([image(1, "web:1"), image(2, "web:2")]);
+    let mut job = stack(5, "web:1").services.remove(0);
+    commit(&mut state, &request(5, vec![job.clone()]));
+    observe(&mut state, 21, "shop_migrate", TaskState::Complete);
+    job.image_name = "web:2".into();
+    for has_check in [false, true] {
+        job.health = has_check.then(|| HealthCheck {
+            tcp_port: 80,
+            ..Default::default()
+        });
+        let mut state = state.clone();
+        commit(&mut state, &request(6, vec![job.clone()]));
+        let part = service(&state, "shop_migrate").open_revision();
+        assert_eq!(part.expect("deployed").is_job, !has_check);
+    }
+}
+
+#[test]
 fn one_off_task_never_gets_a_spec_that_waits_for_its_job() {
     let mut state = state([image(1, "web:1"), image(2, "web:2")]);
     let version = |state: &State| one_off::spec_version(state, service(state, "shop_app"));
