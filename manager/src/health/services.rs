@@ -336,7 +336,9 @@ impl<'a> ObservedService<'a> {
             .filter(|update| update.state() == UpdateState::Paused)?;
         // A rollback would run a job's previous spec again, such as an old migration on the new schema.
         let is_job = self.service.revisions.last().is_some_and(|part| part.is_job);
-        let verb = if !is_job && rollback_target(self.service).is_some() {
+        // The version before a rollback is the one that was given up.
+        let is_rollback = update.is_rollback || update.is_requested_rollback;
+        let verb = if !is_job && !is_rollback && rollback_target(self.service).is_some() {
             "rollback"
         } else {
             "ps"

@@ -223,6 +223,32 @@ fn failed_migration_is_not_advised_to_run_its_previous_spec_again() {
 }
 
 #[test]
+fn paused_rollback_is_not_advised_to_return_to_the_version_that_it_has_left() {
+    for (is_rollback, is_requested_rollback, expected) in [
+        (false, false, "bulkhead service rollback web"),
+        (true, false, "bulkhead service ps web"),
+        (false, true, "bulkhead service ps web"),
+    ] {
+        let mut cluster = Observation::healthy();
+        cluster.service("web", 1, |_| {});
+        cluster.update("web").run("web", SECOND_MS, Failed);
+        cluster.edit(&id("web"), |service: &mut Service| {
+            delay_restarts(service.versions[0].spec.get_or_insert_default());
+            service.update = paused().map(|status| wire::UpdateStatus {
+                is_rollback,
+                is_requested_rollback,
+                ..status
+            });
+        });
+        let conditions = cluster.conditions();
+        let found = conditions
+            .iter()
+            .find(|found| found.code == "ServiceUpdatePaused");
+        assert_eq!(found.map(|found| &*found.command), Some(expected));
+    }
+}
+
+#[test]
 fn service_that_is_not_restarted_is_a_problem_only_if_it_has_failed() {
     for (state, expected) in [(Complete, &[][..]), (Failed, &[("ServiceFailed", Critical)])] {
         let mut cluster = Observation::healthy();
