@@ -342,3 +342,30 @@ async fn secret_that_cannot_be_decrypted_is_retried_once_per_heartbeat() {
     }
     assert!((2..=12).contains(&retries), "{retries} retries");
 }
+
+/// Only their order shows which of two reports with the same state is the newer one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn reports_of_a_worker_are_applied_in_their_order() {
+    let manager = TestManager::start().await;
+    let identity = manager.add_node(Role::Worker, "worker-1").await;
+    let mut worker = TestWorkerClient::connect(&manager, &identity).await;
+    let mut objects = Vec::from_iter(service(7, vec![]).into_iter().map(create));
+    objects.push(create(task(7, 7, identity.subject().node, TaskState::Assigned)));
+    manager.commit(objects).await;
+    for last in (4..=160).step_by(4) {
+        for sequence in last - 3..=last {
+            let mut batch = report(7, TaskState::Running.into());
+            batch.sequence = sequence;
+            batch.reports[0].status.get_or_insert_default().message = sequence.to_string();
+            batch.reports[0].status.get_or_insert_default().profile.clear();
+            worker.up.send(message(Up::Status(batch))).await.expect("open");
+        }
+        while !matches!(worker.next().await.expect("open").expect("open"), Down::StatusAck(ack) if ack.sequence == last)
+        {
+        }
+        let state = manager.replica.state();
+        let task = state.task(TaskId::from_bytes([7; 16])).expect("created");
+        assert_eq!(task.status.as_ref().expect("reported").message, last.to_string());
+        tokio::time::sleep(Duration::from_millis(60)).await; // the next reports need not share a transaction
+    }
+}
