@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bulkhead_proto::limits;
 use bulkhead_proto::spec::PublishedSpec;
+use bulkhead_proto::timeouts::{HeartbeatTimeouts, as_millis};
 use bulkhead_proto::wire::{
     ManagerPort, Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, Task,
     TaskEndpoint,
@@ -126,6 +127,7 @@ fn build_list(state: &State) -> Published {
         nodes: nodes.iter().map(ToString::to_string).collect(),
         manager_ports: ports_on_shared_hosts(state),
         sites: super::sites::table(state),
+        node_timeout_ms: as_millis(HeartbeatTimeouts::of(state.cluster()).node),
     }
 }
 
@@ -200,7 +202,7 @@ fn affects_list(state: &State, difference: &ChangedObject<'_>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{DesiredState, Role, TaskState, WorkerSession};
+    use bulkhead_proto::wire::{Cluster, ClusterSettings, DesiredState, Role, TaskState, WorkerSession};
     use bulkhead_raft::state::{create, replace};
 
     use super::super::endpoints::testing::{commit, node, service, task};
@@ -265,6 +267,32 @@ mod tests {
         );
         tokio::time::advance(MIN_REBUILD_INTERVAL).await;
         assert_eq!(follow(&mut state, vec![]), one);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn list_follows_the_node_timeout() {
+        let cluster = |node_timeout_ms| Cluster {
+            id: vec![0xC1; 16],
+            root_certificate: b"a root".to_vec(),
+            settings: Some(ClusterSettings {
+                node_timeout_ms,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let (mut state, mut cache) = (State::default(), PublishedPortsCache::default());
+        for (change, expected) in [
+            (create(cluster(15_000)), 15_000),
+            (replace(cluster(60_000)), 60_000),
+        ] {
+            let before = state.clone();
+            commit(&mut state, vec![change]);
+            for difference in state.since(&before) {
+                cache.observe(&state, &difference);
+            }
+            tokio::time::advance(MIN_REBUILD_INTERVAL).await;
+            assert_eq!(cache.list(&state, 1).node_timeout_ms, expected);
+        }
     }
 
     #[test]

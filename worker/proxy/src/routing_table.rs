@@ -25,6 +25,7 @@ use bulkhead_proto::{TaskId, dns};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::time::Duration;
 
 /// Host name and port of the discovery API. No service can have this name.
 pub const DISCOVERY_API: (&str, u16) = ("cluster.internal", 2375);
@@ -380,6 +381,8 @@ pub(crate) struct RoutingTable {
     pub(crate) has_sites: bool,
     /// Whether a task of a site is assigned to this node.
     pub(crate) runs_sites: bool,
+    /// The cluster's node timeout, or zero if the managers have not sent it.
+    pub(crate) node_timeout: Duration,
 }
 
 impl RoutingTable {
@@ -437,6 +440,9 @@ impl RoutingTable {
         };
         let mut routes_by_task: BTreeMap<_, _> = tasks.iter().filter_map(task_routes).collect();
         addresses::limit_former_names(&mut routes_by_task, addresses::MAX_FORMER_NAMES);
+        let node_timeout_ms = published
+            .as_ref()
+            .map_or(0, |published| published.node_timeout_ms);
         let nodes = published.iter().flat_map(|published| &published.nodes);
         let published = published.iter().flat_map(|published| &published.services);
         let ingress_ports = published.clone().flat_map(|service| &service.ports);
@@ -464,6 +470,7 @@ impl RoutingTable {
             // The mesh derives these from the site table.
             has_sites: false,
             runs_sites: false,
+            node_timeout: Duration::from_millis(node_timeout_ms),
             local_tasks: routes_by_task,
         }
     }

@@ -15,7 +15,7 @@ use crate::udp;
 use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::port::HostPort;
-use bulkhead_proto::timeouts::HeartbeatTimeouts;
+use bulkhead_proto::timeouts::{HeartbeatTimeouts, NODE_TIMEOUTS};
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -32,9 +32,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Maximum time a connection waits for a replica whose launcher is restarting.
 const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum time a connection waits while one of two nodes is outdated: it lacks the issuer of the other's certificate, or
-/// knows only replicas that an update has replaced. A worker whose manager is silent or removed must first find another one.
-const OUTDATED_NODE_TIMEOUT: Duration = HeartbeatTimeouts::DEFAULT.node;
+
+/// Returns how long a connection waits while one of two nodes is outdated: it lacks the issuer of the other's certificate, or
+/// knows only replicas that an update has replaced. A worker whose manager is silent or removed must first find another one,
+/// which takes up to the `node_timeout`.
+fn outdated_node_timeout(node_timeout: Duration) -> Duration {
+    node_timeout.clamp(HeartbeatTimeouts::DEFAULT.node, *NODE_TIMEOUTS.end())
+}
 
 /// Returns whether a tunnel may have failed because one end does not trust the issuer of the other end's certificate yet.
 /// In TLS 1.3, a client learns that its certificate was rejected only when it uses the connection.
@@ -292,7 +296,7 @@ impl ConnectAttempts {
             && (error == TASK_DEPARTED || is_certificate_rejection(&error.into()));
         let elapsed = self.started.elapsed();
         let is_waiting = (awaits_launcher && elapsed < LAUNCHER_RESTART_TIMEOUT)
-            || (is_outdated && elapsed < OUTDATED_NODE_TIMEOUT);
+            || (is_outdated && elapsed < outdated_node_timeout(mesh.table().node_timeout));
         self.failures += usize::from(!is_waiting);
         if !self.tried.contains(&backend) {
             self.tried.push(backend);

@@ -6,6 +6,7 @@ use crate::handshake::tests::abandoned_client;
 use crate::inbound::connect::ExternalClient;
 use crate::ipc::WorkerClient;
 use crate::mesh::ServiceMesh;
+use crate::outbound::route::ConnectAttempts;
 use crate::peer_trust::REPLACED_ISSUER_GRACE;
 use crate::peer_trust::tests::{CLUSTER, VALIDITY, certificate, issuer, list, task_path};
 use crate::routing_table::{RoutingTable, ServiceRoutes, TaskRoutes};
@@ -17,7 +18,7 @@ use bulkhead_proto::TaskId;
 use bulkhead_proto::policy::InboundPolicy;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
-use bulkhead_proto::wire::{CertifyTasksResponse, ServiceSpec};
+use bulkhead_proto::wire::{CertifyTasksResponse, ProxyConfig, Published, ServiceSpec};
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use tokio::io::AsyncReadExt as _;
@@ -216,6 +217,34 @@ async fn connection_waits_for_the_replacement_of_a_replica_that_is_gone() {
             late_endpoints
         );
         assert_eq!(result, Err(expected));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn connection_waits_for_as_long_as_its_worker_can_need_to_find_another_manager() {
+    let mesh = start_node(CLIENT, watch::channel(1).1).await;
+    let backend = Backend {
+        task: id(SERVER),
+        port: 80,
+        node_address: Some("127.0.0.1:1".parse().expect("an address")),
+    };
+    for (node_timeout_ms, expected_s) in [(0, 15), (2_500, 15), (120_000, 120), (u64::MAX, 600)] {
+        let config = ProxyConfig {
+            published: Some(Published {
+                node_timeout_ms,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        mesh.table
+            .send_replace(Arc::new(RoutingTable::default().updated(&config)));
+        let started = Instant::now();
+        let mut attempts = ConnectAttempts::new(started);
+        while attempts
+            .wait_for_retry(&mesh, backend, tunnel::TASK_DEPARTED, false)
+            .await
+        {}
+        assert_eq!(started.elapsed().as_secs(), expected_s);
     }
 }
 
