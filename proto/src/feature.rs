@@ -175,6 +175,8 @@ pub enum GatedFeature {
     ForcedRemoval,
     /// The mark in the text of a join token for a named worker. Release 0.1 would reject the token.
     MarkedJoinTokens,
+    /// The field `TaskObserved.session_id`.
+    FencedReports,
 }
 
 impl GatedFeature {
@@ -260,6 +262,7 @@ impl GatedFeature {
             Self::SplitRoutes => (2, "splitting the routes of a node into several messages"),
             Self::ForcedRemoval => (2, "forcing the removal of a service"),
             Self::MarkedJoinTokens => (2, "proving a restore with a join token"),
+            Self::FencedReports => (2, "ordering a worker's reports across its sessions"),
         }
     }
 

@@ -234,6 +234,7 @@ impl Fixture {
             task_id: task.id.clone(),
             node_id: task.node_id.clone(),
             status: Some(report::checked(&self.state, task, status)),
+            ..Default::default()
         };
         self.commit(vec![Step::TaskObserved(observed).into()]);
     }

@@ -247,6 +247,7 @@ impl Observation {
                 exit_code: Some((state == Failed).into()),
                 ..Default::default()
             }),
+            ..Default::default()
         };
         let change = wire::change::Change::TaskObserved(report).into();
         commit_at(&mut self.state, self.now_ms, vec![change]);

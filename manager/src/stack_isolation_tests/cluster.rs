@@ -238,6 +238,7 @@ fn report(task: &Task) -> Option<Change> {
             open_ports: vec![80],
             ..Default::default()
         }),
+        ..Default::default()
     };
     let is_news = !task.node_id.is_empty() && task.state() < state;
     is_news.then(|| Step::TaskObserved(observed).into())

@@ -121,6 +121,7 @@ mod tests {
                 message: message.into(),
                 ..Default::default()
             }),
+            ..Default::default()
         }
     }
 

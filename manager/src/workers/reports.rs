@@ -91,6 +91,7 @@ pub fn check(
             task_id: report.task_id,
             node_id: node.to_wire(),
             status: Some(status),
+            session_id: Vec::new(),
         });
     }
     Ok(observed)

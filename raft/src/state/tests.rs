@@ -5,7 +5,7 @@ use bulkhead_proto::KeyId;
 use bulkhead_proto::wire::{
     Change, Cluster, Image, JoinToken, JoinTokenUse, Kind, Node, NodeKey, Object, RejectionCode, Role,
     Secret, SecretReference, Service, ServiceSpec, ServiceVersion, Task, TaskObserved, TaskState, TaskStatus,
-    Transaction, change::Change as Step, object::Object as Any,
+    Transaction, WorkerSession, change::Change as Step, object::Object as Any,
 };
 use proptest::prelude::*;
 use prost::Message as _;
@@ -87,6 +87,7 @@ fn observed(task: u8, node: u8, state: TaskState) -> Step {
         task_id: id(task),
         node_id: id(node),
         status,
+        ..Default::default()
     })
 }
 
@@ -362,6 +363,49 @@ fn task_state_only_advances_and_only_assigned_node_may_report_it() {
     let claim = Step::Replace(task(5, 2, 3, TaskState::Running));
     assert_eq!(apply(&mut state, 10, vec![claim]), None);
     assert_eq!(state_of(&state, 5), TaskState::Failed);
+}
+
+#[test]
+fn late_report_of_a_replaced_session_can_only_advance_the_state() {
+    let mut state = State::default();
+    let worker = Node {
+        id: id(3),
+        name: "worker".into(),
+        session: Some(WorkerSession {
+            id: id(2),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let worker = object(Any::Node(Box::new(worker)));
+    let steps = [
+        secret(1, "db"),
+        service(2, 1),
+        worker,
+        task(5, 2, 3, TaskState::Assigned),
+    ];
+    assert_eq!(apply(&mut state, 1, steps.map(Step::Create).into()), None);
+    for (session_id, reported, message, expected) in [
+        (id(1), TaskState::Running, "old", "old"),
+        (id(2), TaskState::Running, "new", "new"),
+        (id(1), TaskState::Running, "old", "new"),
+        (Vec::new(), TaskState::Running, "of release 0.1", "of release 0.1"),
+        (id(1), TaskState::Failed, "exited", "exited"),
+    ] {
+        let report = TaskObserved {
+            task_id: id(5),
+            node_id: id(3),
+            status: Some(TaskStatus {
+                state: reported.into(),
+                message: message.into(),
+                ..Default::default()
+            }),
+            session_id,
+        };
+        assert_eq!(apply(&mut state, 9, vec![Step::TaskObserved(report)]), None);
+        let status = state.tasks().find_map(|task| task.status.as_ref());
+        assert_eq!(status.expect("reported").message, expected);
+    }
 }
 
 #[test]

@@ -252,6 +252,7 @@ async fn tasks_are_rescheduled_when_a_worker_goes_down_and_a_heartbeat_makes_it_
             state: TaskState::Ready.into(),
             ..Default::default()
         }),
+        ..Default::default()
     };
     harness
         .commit(Change {
@@ -300,6 +301,7 @@ async fn task_is_replaced_when_its_worker_reports_that_it_failed() {
             state: TaskState::Failed.into(),
             ..Default::default()
         }),
+        ..Default::default()
     };
     harness
         .commit(Change {

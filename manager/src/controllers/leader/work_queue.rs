@@ -558,6 +558,7 @@ mod tests {
                 state: state.into(),
                 ..Default::default()
             }),
+            ..Default::default()
         };
         let change = Some(bulkhead_proto::wire::change::Change::TaskObserved(report));
         Change { change }

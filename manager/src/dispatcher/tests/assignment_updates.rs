@@ -93,6 +93,7 @@ fn worker_can_raise_the_restart_count_of_its_task_but_cannot_lower_it() {
             task_id: vec![1; 16],
             node_id: NODE.to_wire(),
             status: Some(status),
+            ..Default::default()
         };
         apply(&mut state, vec![Step::TaskObserved(report)]);
         assert_eq!(

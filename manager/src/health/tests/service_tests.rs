@@ -292,6 +292,7 @@ fn report_message(cluster: &mut Observation, slot: u32, message: &str) {
             message: message.into(),
             ..Default::default()
         }),
+        ..Default::default()
     };
     let change = wire::change::Change::TaskObserved(report).into();
     commit_at(&mut cluster.state, cluster.now_ms, vec![change]);

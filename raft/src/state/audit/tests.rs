@@ -545,6 +545,7 @@ fn routine_changes_by_a_manager_produce_no_audit_record() {
         task_id: id(80),
         node_id: id(WORKER),
         status: Some(status),
+        ..Default::default()
     });
     assert_eq!(
         audit_lines(&mut state, vec![report]),

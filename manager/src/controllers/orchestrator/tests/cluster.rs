@@ -318,6 +318,7 @@ impl TestCluster {
             task_id: task.id.clone(),
             node_id: task.node_id.clone(),
             status: Some(status),
+            ..Default::default()
         };
         let rejection = self.apply(AtomicChangeSet {
             preconditions: Vec::new(),

@@ -256,6 +256,7 @@ impl TestCluster {
                     task_id: task.id.clone(),
                     node_id: node_id.to_vec(),
                     status,
+                    ..Default::default()
                 };
                 self.commit(AtomicChangeSet {
                     changes: vec![Change::TaskObserved(observed).into()],

@@ -77,6 +77,7 @@ fn change(state: &State, (action, id, choice): (u8, u8, u8)) -> Option<Change> {
                     task_id: stored.id,
                     node_id: stored.node_id,
                     status,
+                    ..Default::default()
                 })
                 .into(),
             );
