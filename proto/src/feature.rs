@@ -175,6 +175,8 @@ pub enum GatedFeature {
     ForcedRemoval,
     /// The mark in the text of a join token for a named worker. Release 0.1 would reject the token.
     MarkedJoinTokens,
+    /// The field `RestartPolicy.is_job`.
+    JobModes,
     /// The field `TaskObserved.session_id`.
     FencedReports,
 }
@@ -262,6 +264,7 @@ impl GatedFeature {
             Self::SplitRoutes => (2, "splitting the routes of a node into several messages"),
             Self::ForcedRemoval => (2, "forcing the removal of a service"),
             Self::MarkedJoinTokens => (2, "proving a restore with a join token"),
+            Self::JobModes => (2, "storing whether a service has a job mode"),
             Self::FencedReports => (2, "ordering a worker's reports across its sessions"),
         }
     }

@@ -1,7 +1,7 @@
 //! Decides whether a task that exited on its own is restarted. Managers act on this, and the CLI needs it to
 //! wait for a service.
 
-use crate::wire::{RestartCondition, RestartPolicy, TaskState, TaskStatus};
+use crate::wire::{RestartCondition, RestartPolicy, ServiceSpec, TaskState, TaskStatus};
 
 /// Returns the restart condition, with the default applied.
 pub fn condition(policy: &RestartPolicy) -> RestartCondition {
@@ -9,6 +9,21 @@ pub fn condition(policy: &RestartPolicy) -> RestartCondition {
         RestartCondition::Unspecified => RestartCondition::Any,
         condition => condition,
     }
+}
+
+/// Changes the restart condition. A service that is always restarted has no job mode, and does not get one by that.
+pub fn change_condition(policy: &mut RestartPolicy, new: RestartCondition) {
+    if new == RestartCondition::Any {
+        policy.is_job = None;
+    } else if condition(policy) == RestartCondition::Any {
+        policy.is_job = Some(false);
+    }
+    policy.set_condition(new);
+}
+
+/// Returns whether the service has a job mode, from a stack file, the CLI or Docker's API.
+pub fn has_job_mode(spec: &ServiceSpec) -> bool {
+    spec.job.is_some() || spec.restart.is_some_and(|policy| policy.is_job())
 }
 
 /// Returns whether `policy` restarts a task that terminated with `status` after `restarts` restarts.

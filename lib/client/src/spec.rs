@@ -212,6 +212,7 @@ impl From<&ServiceSpec> for SpecJson {
                 window_ms: restart.window_ms,
                 lost_after: restart.lost_after_ms.map(millis_or_never_text),
                 at_most_once: restart.once,
+                is_job: restart.is_job,
             },
             schedule: spec.schedule.as_ref().map(schedule_json),
             backup: spec.backup.as_ref().map(backup_json),
@@ -328,6 +329,8 @@ struct RestartJson {
     /// A duration as text, or `never`.
     lost_after: Option<String>,
     at_most_once: bool,
+    /// Whether the service has a job mode, if that is stored.
+    is_job: Option<bool>,
 }
 
 #[derive(Debug, Serialize)]

@@ -418,6 +418,8 @@ services:
   db: {image: "db:1", volumes: ["shared:/x"], healthcheck: {x-http: 80/ready}}
   job: {image: "job:1", x-schedule: "0 3 * * * Europe/Berlin", x-schedule-overlap: wait, x-schedule-deadline: 1m}
   local: {image: "local:1", network_mode: host, healthcheck: {x-tcp: 80}}
+  seed: {image: "seed:1", deploy: {mode: replicated-job}}
+  sweep: {image: "sweep:1", restart: "no", deploy: {mode: global-job}}
   agent: {image: "agent:1", deploy: {mode: global}, healthcheck: {disable: true}}
 networks: {spine: {name: spine}, outer: {external: true, name: edge}}
 volumes: {saved: {x-backup: {repository: "s3:a.test/b", secret: key, schedule: "0 * * * *", keep: 30d, prune_secret: admin, mem_limit: 1g, cpus: 0.5}},

@@ -2,6 +2,7 @@
 //! name, its networks and volumes, and the other services. A note records each deviation from the file.
 
 use bulkhead_proto::policy;
+use bulkhead_proto::restart;
 use bulkhead_proto::selector;
 use bulkhead_proto::wire::{
     DependencyState, RestartCondition, ServiceSpec, StackVolume, TmpfsMount, UploadMount,
@@ -191,6 +192,11 @@ fn spec(
             );
         }
     }
+    if let Some(policy) = &mut spec.restart
+        && restart::condition(policy) != RestartCondition::Any
+    {
+        policy.is_job = Some(has_job_mode(service));
+    }
     spec
 }
 
@@ -209,15 +215,15 @@ fn implied_restart_condition(
                 _ => Some(RestartCondition::OnFailure),
             }
         }
-        _ if is_job(service) => Some(RestartCondition::OnFailure),
+        _ if has_job_mode(service) || service.spec.schedule.is_some() => Some(RestartCondition::OnFailure),
         _ => (!service.has_deploy_section).then_some(RestartCondition::None),
     }
 }
 
-/// Returns whether the service's tasks run to completion.
-fn is_job(service: &ServiceDefinition) -> bool {
+/// Returns whether the service's mode is `replicated-job` or `global-job`.
+fn has_job_mode(service: &ServiceDefinition) -> bool {
     let mode = service.shown.get("mode").and_then(|value| value.as_str());
-    service.spec.schedule.is_some() || mode.is_some_and(|name| name.ends_with("-job"))
+    mode.is_some_and(|name| name.ends_with("-job"))
 }
 
 /// Returns whether other services wait for this one to complete.

@@ -581,6 +581,11 @@ services:
         conditions,
         [RestartCondition::None, always, always, on_failure, on_failure]
     );
+    let modes = specs.services.iter().map(|spec| spec.restart?.is_job);
+    assert_eq!(
+        Vec::from_iter(modes),
+        [Some(false), None, None, Some(true), Some(false)]
+    );
     assert!(specs.services[2].command.is_empty());
     let migrate = &specs.services[0];
     assert_eq!(

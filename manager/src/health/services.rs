@@ -1,14 +1,14 @@
 //! The conditions of services. [`super::jobs`] has those of services that run on a schedule.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use bulkhead_proto::describe::task_reason;
 use bulkhead_proto::object::rollback_target;
-use bulkhead_proto::restart;
 use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
 use bulkhead_proto::wire::{
-    Availability, DependencyState, DesiredState, Node, NodeStatus, RestartCondition, Service, ServiceSpec,
-    Severity, Task, TaskState, UpdateState,
+    Availability, DependencyState, DesiredState, Node, NodeStatus, Service, ServiceSpec, Severity, Task,
+    TaskState, UpdateState,
 };
 use bulkhead_raft::state::{State, current_spec};
 
@@ -17,7 +17,7 @@ use super::{
     Condition, ConditionCode as Code, HOUR_MS, MINUTE_MS, Observation, created_at, jobs, updated_at,
 };
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
-use crate::controllers::orchestrator::revision;
+use crate::controllers::orchestrator::{revision, update};
 use crate::controllers::scheduler::{PlacementRequest, has_volumes};
 use crate::queries;
 
@@ -188,6 +188,7 @@ impl<'a> ObservedService<'a> {
         let start_period_ms = spec.health.as_ref().map_or(0, |check| check.start_period_ms);
         let start_grace_ms = START_GRACE_MS.saturating_add_unsigned(start_period_ms);
         let current_versions = revision::up_to_date_versions(self.service);
+        let must_stay_up = LazyCell::new(|| update::must_stay_up(state, self.service));
         let mut states = ReplicaStates::default();
         for &replica in &self.replicas {
             let newest = replica.newest();
@@ -203,9 +204,7 @@ impl<'a> ObservedService<'a> {
                 states.unschedulable.push(newest);
                 states.serving.extend(serving);
             } else if serving.is_none() && self.is_final(newest) {
-                let restarts_always =
-                    restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any;
-                match newest.state() == TaskState::Complete && !restarts_always {
+                match newest.state() == TaskState::Complete && !*must_stay_up {
                     true => states.completed += 1,
                     false => states.failed.push(newest),
                 }

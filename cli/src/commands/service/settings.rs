@@ -3,6 +3,7 @@
 //! A new setting needs a flag in one of the groups, a line in that group's `apply`, and a line in
 //! [`spec_json`](bulkhead_client::spec::spec_json). An omitted flag leaves its field of the spec unchanged.
 
+use bulkhead_proto::restart::change_condition;
 use bulkhead_proto::wire::{
     GenericResource, HttpCheck, RestartCondition, Schedule, ServiceSpec, Sysctl, Ulimit, UpdatePolicy,
 };
@@ -114,7 +115,9 @@ struct RolloutFlags {
 impl RolloutFlags {
     fn apply(&self, spec: &mut ServiceSpec) {
         let restart = spec.restart.get_or_insert_default();
-        restart.condition = self.restart_condition.unwrap_or(restart.condition);
+        if let Some(condition) = self.restart_condition.and_then(|number| number.try_into().ok()) {
+            change_condition(restart, condition);
+        }
         restart.delay_ms = self.restart_delay.unwrap_or(restart.delay_ms);
         restart.max_attempts = self.restart_max_attempts.unwrap_or(restart.max_attempts);
         restart.window_ms = self.restart_window.unwrap_or(restart.window_ms);

@@ -328,7 +328,8 @@ impl CreateServiceArgs {
         }
         set_variables(&mut spec, &self.env);
         if mode.job {
-            spec.restart.get_or_insert_default().condition = RestartCondition::OnFailure.into();
+            let restart = spec.restart.get_or_insert_default();
+            (restart.condition, restart.is_job) = (RestartCondition::OnFailure.into(), Some(true));
         }
         self.settings.apply(&mut spec);
         self.names.apply(&mut spec);

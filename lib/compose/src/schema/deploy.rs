@@ -26,7 +26,17 @@ pub(crate) const DEPLOY: &[SchemaKey<ServiceBuilder>] = &[
         reader.show("mode", mode);
     })
     .note("replicated, global, replicated-job or global-job")
-    .export(|object| object.spec.global.then_some("global").into()),
+    .export(|object| {
+        match (
+            object.spec.global,
+            bulkhead_proto::restart::has_job_mode(&object.spec),
+        ) {
+            (false, false) => Value::Null,
+            (true, false) => "global".into(),
+            (false, true) => "replicated-job".into(),
+            (true, true) => "global-job".into(),
+        }
+    }),
     SchemaKey::custom("replicas", replicas)
         .export(|object| (!object.spec.global).then_some(object.spec.replicas).into()),
     SchemaKey::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))

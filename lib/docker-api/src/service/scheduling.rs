@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bulkhead_proto::constraint::{self, PlacementConstraint};
+use bulkhead_proto::restart::change_condition;
 use bulkhead_proto::wire::{
     FailureAction, GenericResource, Job, Resources, RestartCondition, RestartPolicy, ServiceSpec,
     UpdatePolicy,
@@ -302,13 +303,16 @@ fn read_restart(policy: RestartPolicy) -> Value {
 
 fn write_restart(value: &Value, spec: &mut ServiceSpec) -> Written {
     let policy = spec.restart.get_or_insert_default();
-    policy.set_condition(match text(&value["Condition"]) {
-        "none" => RestartCondition::None,
-        "on-failure" => RestartCondition::OnFailure,
-        // As in Docker, a job never restarts a task that has completed.
-        _ if spec.job.is_some() || spec.schedule.is_some() => RestartCondition::OnFailure,
-        _ => RestartCondition::Any,
-    });
+    change_condition(
+        policy,
+        match text(&value["Condition"]) {
+            "none" => RestartCondition::None,
+            "on-failure" => RestartCondition::OnFailure,
+            // As in Docker, a job never restarts a task that has completed.
+            _ if spec.job.is_some() || spec.schedule.is_some() => RestartCondition::OnFailure,
+            _ => RestartCondition::Any,
+        },
+    );
     policy.delay_ms = value.get("Delay").map_or(default_restart().delay_ms, millis);
     policy.max_attempts = count(&value["MaxAttempts"]);
     set(&mut policy.window_ms, millis(&value["Window"]))

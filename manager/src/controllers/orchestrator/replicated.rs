@@ -569,7 +569,7 @@ pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
         || !spec.ports.is_empty()
         || !spec.ingress.is_empty()
         || spec.health.as_ref().is_some_and(|check| !check.none);
-    is_server && !restart.once && spec.schedule.is_none()
+    is_server && !restart.once && !bulkhead_proto::restart::has_job_mode(spec) && spec.schedule.is_none()
 }
 
 /// Returns the tasks to delete after a scale-down. Only slots (replica positions) above the replica count

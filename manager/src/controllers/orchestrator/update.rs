@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     self, DependencyState, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState,
 };
-use bulkhead_raft::state::{State, StateObject as _, current_spec};
+use bulkhead_proto::{limits, restart};
+use bulkhead_raft::state::{State, current_spec};
 
 use self::pace::has_health_check;
 pub(crate) use self::pace::{UpdatePace, has_slot_identity, is_health_conclusive, writes_volume};
@@ -29,11 +29,14 @@ pub(crate) use self::progress::UpdateProgress;
 use self::progress::{SlotPhase, attempted_versions};
 use super::cron::DueCronRuns;
 use super::replicated::{Slots, can_overlap_when_moved};
-use super::revision;
+use crate::queries::feature_version;
 use crate::workers::uptime::{self, ConfirmedUptimes, Uptimes};
 
 /// The message of an update that has completed without evidence about its responses.
 const NOT_COMPARED: &str = "the update had too few requests to compare the server errors of its versions";
+/// Why a task that has exited with 0 fails its update.
+const MAY_BE_JOB: &str =
+    "a server must keep running; a service that runs to completion needs the mode replicated-job";
 /// Maximum time by which `monitored_until` can lie ahead. It allows for a new leader whose clock is behind.
 const MAX_MONITORING_AHEAD_MS: i64 = 60_000;
 
@@ -149,7 +152,7 @@ pub(super) fn with_origin(
 ) -> wire::UpdateStatus {
     if let Some(before) = &service.update
         && next.state() != UpdateState::Updating
-        && GatedFeature::UpdateOrigins.is_enabled(crate::queries::feature_version(state))
+        && GatedFeature::UpdateOrigins.is_enabled(feature_version(state))
     {
         next.is_requested_rollback = before.is_requested_rollback;
         next.started_at = if before.monitored_until == 0 {
@@ -376,26 +379,31 @@ pub(crate) fn delay_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64
     monitor_deadline(running, policy).saturating_add(i64::try_from(policy.delay_ms).unwrap_or(i64::MAX))
 }
 
-/// Returns whether the service is a server, whose tasks fail even if they exit with 0. A job that another service waits for may
-/// share the health check of its application, and is no server.
-///
-/// The spec alone does not tell if the check is that of the image, or the service runs at most once. Its earlier tasks then do.
+/// Returns whether `spec` is that of a server, unless another service waits for its completion. A service with a port, a route
+/// or a health check, even that of its image, is one unless it has a job mode or a schedule.
+pub(crate) fn is_server(state: &State, spec: &wire::ServiceSpec) -> bool {
+    let restart = spec.restart.unwrap_or_default();
+    match restart.is_job {
+        _ if restart::condition(&restart) == RestartCondition::Any => true,
+        _ if restart::has_job_mode(spec) || spec.schedule.is_some() => false,
+        Some(_) => !spec.ports.is_empty() || !spec.ingress.is_empty() || has_health_check(state, spec),
+        // Its job mode may be unknown, and a job often shares the image of a server.
+        None => can_overlap_when_moved(spec),
+    }
+}
+
+/// Returns whether the service's tasks fail even if they exit with 0. A job that another service waits for may share the health
+/// check of its application. The time is linear in the number of services.
 pub(crate) fn must_stay_up(state: &State, service: &wire::Service) -> bool {
-    let Some(spec) = current_spec(service) else {
+    let Some(spec) = current_spec(service).filter(|spec| is_server(state, spec)) else {
         return false;
     };
-    if bulkhead_proto::restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any {
-        return true;
-    }
-    if spec.job.is_some() || spec.schedule.is_some() {
-        return false;
-    }
-    if can_overlap_when_moved(spec) {
-        return !service.revisions.last().is_some_and(|part| part.is_job);
-    }
-    (!spec.ports.is_empty() || !spec.ingress.is_empty() || has_health_check(state, spec))
-        && replaces_server(state, service)
-        && !is_awaited(state.services().filter_map(current_spec), &spec.name)
+    let latest = service.versions.last().map(|version| version.number);
+    // A rollback can remove the dependency on a job that still runs.
+    let was_awaited = |part: &wire::StackRevision| part.is_job && Some(part.spec_version) == latest;
+    restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any
+        || !(service.revisions.last().is_some_and(was_awaited)
+            || is_awaited(state.services().filter_map(current_spec), &spec.name))
 }
 
 /// Returns whether one of `specs` depends on the completion of the service `name`.
@@ -403,22 +411,6 @@ pub(crate) fn is_awaited<'a>(specs: impl IntoIterator<Item = &'a wire::ServiceSp
     let mut dependencies = specs.into_iter().flat_map(|spec| &spec.depends_on);
     dependencies
         .any(|dependency| dependency.service == name && dependency.state() == DependencyState::Completed)
-}
-
-/// Returns whether an outdated task of the service runs, or the last one that has run was stopped by the cluster. A task has a
-/// process ID only once it has passed its health check.
-fn replaces_server(state: &State, service: &wire::Service) -> bool {
-    let up_to_date = revision::up_to_date_versions(service);
-    let has_run = |task: &&wire::Task| task.status.as_ref().is_some_and(|status| status.pid != 0);
-    let outdated = || {
-        let tasks = crate::queries::replica_tasks(state, service);
-        tasks.filter(|task| !up_to_date.contains(&task.spec_version))
-    };
-    outdated().any(|task| task.state() == TaskState::Running)
-        || outdated()
-            .filter(has_run)
-            .max_by_key(|task| task.version())
-            .is_some_and(|task| task.state() == TaskState::Shutdown)
 }
 
 /// Returns whether the task counts as a failure of the rolling update of its service, which may have to [stay up](must_stay_up).
@@ -457,10 +449,13 @@ pub(super) fn describe(failed: &wire::Task) -> String {
             .any(|verb| first == format!("{verb} by signal {signal}")),
         (None, None) => false,
     };
-    let reason = if is_repeated {
+    let reason = match if is_repeated {
         hint
     } else {
         status.message.as_str()
+    } {
+        "" if status.state() == TaskState::Complete => MAY_BE_JOB,
+        reason => reason,
     };
     let cause = match (status.exit_code, status.signal) {
         _ if reason.starts_with("out of memory") => String::new(),

@@ -51,6 +51,19 @@ fn neither_rare_exits_nor_those_of_a_replaced_spec_are_a_crash_loop() {
 }
 
 #[test]
+fn server_that_has_exited_with_0_has_failed_and_a_job_has_not() {
+    for (is_job, expected) in [(false, &[("ServiceFailed", Critical)][..]), (true, &[])] {
+        let mut cluster = Observation::healthy();
+        cluster.service("web", 1, |spec| {
+            spec.health.get_or_insert_default().tcp_port = 80;
+            let restart = spec.restart.get_or_insert_default();
+            (restart.condition, restart.is_job) = (RestartCondition::None.into(), Some(is_job));
+        });
+        cluster.task("web", 1, Complete).expect(expected);
+    }
+}
+
+#[test]
 fn replica_that_never_passes_a_slow_health_check_is_in_a_crash_loop() {
     let mut cluster = Observation::healthy();
     cluster.service("db", 1, |spec| {

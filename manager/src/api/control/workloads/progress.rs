@@ -147,10 +147,12 @@ pub(crate) fn summarize_replicas(
     spec: &ServiceSpec,
     exits_after: u64,
 ) -> ServiceProgress {
+    let mut tasks: Vec<&Task> = crate::queries::replica_tasks(state, service).collect();
+    let has_completed = tasks.iter().any(|task| task.state() == TaskState::Complete);
     let rules = StartRules {
         current_versions: revision::up_to_date_versions(service),
         spec,
-        must_stay_up: update::must_stay_up(state, service),
+        must_stay_up: has_completed && update::must_stay_up(state, service),
         exits_after,
     };
     let describe = |slot, newest: Option<&Task>| ReplicaProgress {
@@ -158,7 +160,6 @@ pub(crate) fn summarize_replicas(
         task: newest.map(|task| list_item(state, task)),
         is_current: newest.is_some_and(|task| rules.is_current(task)),
     };
-    let mut tasks: Vec<&Task> = crate::queries::replica_tasks(state, service).collect();
     tasks.sort_by_cached_key(|task| (task.slot, task.attempt));
     let replicas = desired_replicas(spec, &tasks);
     let mut progress = ServiceProgress::default();

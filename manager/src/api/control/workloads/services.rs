@@ -246,6 +246,11 @@ pub(crate) fn resolve(
     if !GatedFeature::StoredPullPolicy.is_enabled(feature_version) {
         spec.pull_policy.clear();
     }
+    if let Some(restart) = &mut spec.restart
+        && !GatedFeature::JobModes.is_enabled(feature_version)
+    {
+        restart.is_job = None;
+    }
     with.collect(gate_docker_settings(&mut spec, feature_version))?;
     for member in &mut spec.networks {
         member.create &= GatedFeature::NamedNetworks.is_enabled(feature_version);

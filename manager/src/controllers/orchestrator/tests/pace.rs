@@ -26,8 +26,7 @@ fn new_spec(replicas: u32, has_check: bool, policy: UpdatePolicy) -> ServiceSpec
     }
 }
 
-fn running(feature_version: u32, spec: ServiceSpec) -> TestCluster {
-    let mut cluster = TestCluster::with_service(3, spec);
+fn set_feature_version(cluster: &mut TestCluster, feature_version: u32) {
     cluster.commit(|step| {
         step.create(Cluster {
             id: vec![0xC1; 16],
@@ -36,6 +35,11 @@ fn running(feature_version: u32, spec: ServiceSpec) -> TestCluster {
             ..Default::default()
         });
     });
+}
+
+fn running(feature_version: u32, spec: ServiceSpec) -> TestCluster {
+    let mut cluster = TestCluster::with_service(3, spec);
+    set_feature_version(&mut cluster, feature_version);
     cluster.run(10);
     cluster
 }
@@ -213,6 +217,7 @@ fn job_that_is_waited_for_may_exit_although_it_has_a_health_check() {
         let mut service = cluster.service().expect("created");
         service.revisions.push(StackRevision {
             is_job,
+            spec_version: 2,
             state: RevisionState::Succeeded.into(),
             ..Default::default()
         });
@@ -245,16 +250,19 @@ fn run_without_passing(cluster: &mut TestCluster, instead: Option<TaskState>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
+    /// What the earlier tasks of the service have done is irrelevant.
     #[test]
-    fn version_that_exits_before_its_check_passes_fails_exactly_if_it_replaces_a_server(
+    fn version_that_exits_before_its_check_passes_fails_unless_it_is_declared_a_job(
         replicas in 1_u32..=3,
-        (is_check_in_image, once) in prop::sample::select(vec![(true, false), (false, true), (true, true)]),
+        (is_check_in_image, once, is_job) in any::<(bool, bool, bool)>(),
+        condition in prop::sample::select(vec![RestartCondition::None, RestartCondition::OnFailure]),
         first in prop::sample::select(vec![TaskState::Running, TaskState::Starting, TaskState::Complete, TaskState::Failed]),
-        has_job_passed: bool,
+        has_passed: bool,
     ) {
-        let restart = Some(RestartPolicy { condition: RestartCondition::None.into(), once, ..Default::default() });
+        let restart = Some(RestartPolicy { condition: condition.into(), once, is_job: Some(is_job), ..Default::default() });
         let mut spec = ServiceSpec { restart, ..new_spec(replicas, true, UpdatePolicy::default()) };
         let mut cluster = TestCluster::new(3);
+        set_feature_version(&mut cluster, 2);
         if is_check_in_image {
             spec.image_id = vec![0x1A; 16];
             let config = Some(ImageConfig { health: spec.health.take(), ..Default::default() });
@@ -263,7 +271,7 @@ proptest! {
         }
         let service = revision::create(ServiceId::from_bytes(SERVICE), spec.clone(), cluster.now_ms);
         cluster.commit(|step| step.create(service));
-        let has_passed = first == TaskState::Running || (has_job_passed && first != TaskState::Starting);
+        let has_passed = first == TaskState::Running || (has_passed && first != TaskState::Starting);
         run_without_passing(&mut cluster, has_passed.then_some(TaskState::Running));
         for task in cluster.tasks().iter().filter(|task| task.state() != first) {
             cluster.observe(task, first);
@@ -274,9 +282,9 @@ proptest! {
             cluster.revise(ServiceSpec { user: user.into(), ..spec.clone() });
             run_without_passing(&mut cluster, Some(TaskState::Complete));
             let replaced = count_slots(&cluster, |task| task.spec_version == version);
-            let expected = match first {
-                TaskState::Running => (Some(UpdateState::Paused), 1),
-                _ => (Some(UpdateState::Completed), replicas as usize),
+            let expected = match is_job {
+                true => (Some(UpdateState::Completed), replicas as usize),
+                false => (Some(UpdateState::Paused), 1),
             };
             prop_assert_eq!((update_state(&cluster), replaced), expected);
         }

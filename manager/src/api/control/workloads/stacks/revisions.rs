@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::restart;
 use bulkhead_proto::wire::{
     DeployStackRequest, Image, RevisionState, Service, ServiceSpec, StackChange, StackRevision, Task,
     TaskState, UpdateState,
@@ -18,10 +19,9 @@ use crate::api::control::check;
 use crate::api::control::object::current_spec;
 use crate::api::control::workloads::node_requirements::with_replicas;
 use crate::api::control::workloads::services::mark_rollback;
-use crate::controllers::orchestrator::can_overlap_when_moved;
 use crate::controllers::orchestrator::deployment::{end_monitoring, with_deferred_settings};
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
-use crate::controllers::orchestrator::update::is_awaited;
+use crate::controllers::orchestrator::update::{is_awaited, is_server};
 use crate::health::replica::Replica;
 use crate::images::{ImageRegistry, parse_digest};
 use crate::queries::{claims, feature_version, port_claims, replica_tasks};
@@ -49,7 +49,7 @@ fn is_finished_job(state: &State, service: &Service) -> bool {
     let is_complete = !states.is_empty() && states.iter().all(|state| *state == TaskState::Complete);
     is_complete
         && current_spec(service)
-            .is_some_and(|spec| !can_overlap_when_moved(spec) && states.len() == spec.replicas as usize)
+            .is_some_and(|spec| !is_server(state, spec) && states.len() == spec.replicas as usize)
 }
 
 /// Describes what a service holds if it has `spec`. Without tasks, it holds only its ports.
@@ -63,8 +63,10 @@ pub(super) fn held_claims(state: &State, service: &Service, spec: &ServiceSpec) 
 
 /// Returns whether a service has replicas that should run, and that only an update would start.
 pub(super) fn must_start(state: &State, request: &DeployStackRequest, service: &Service) -> bool {
-    let is_server = current_spec(service)
-        .is_some_and(|spec| can_overlap_when_moved(spec) && !is_awaited(&request.services, &spec.name));
+    let is_restarted = current_spec(service).is_some_and(|spec| {
+        let runs_once = spec.restart.is_some_and(|policy| policy.once);
+        is_server(state, spec) && !runs_once && !is_awaited(&request.services, &spec.name)
+    });
     match service.update_state() {
         _ if service.is_held() => service.open_revision().is_none(),
         UpdateState::Paused => true,
@@ -72,7 +74,7 @@ pub(super) fn must_start(state: &State, request: &DeployStackRequest, service: &
         UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => {
             final_states(state, service)
                 .iter()
-                .any(|state| is_server || *state != TaskState::Complete)
+                .any(|state| is_restarted || *state != TaskState::Complete)
         }
     }
 }
@@ -156,6 +158,7 @@ pub(super) fn open<'a>(
         let secrets = spec.secrets.iter().map(|secret| secret.secret_id.clone());
         let secrets = secrets.chain(spec.certificate_ids().into_iter().map(<[u8]>::to_vec));
         let configs = spec.configs.iter().map(|config| config.config_id.clone());
+        let is_declared_job = restart::has_job_mode(spec) && spec.schedule.is_none();
         let part = StackRevision {
             number: number + 1,
             user: context.access.name().to_owned(),
@@ -174,7 +177,8 @@ pub(super) fn open<'a>(
             },
             is_job: is_awaited(&request.services, &spec.name)
                 || (is_pruned && unfinished.is_some_and(|part| part.is_job))
-                || (!can_overlap_when_moved(spec) && old.is_some_and(|old| is_finished_job(state, old))),
+                || (!is_server(state, spec)
+                    && (is_declared_job || old.is_some_and(|old| is_finished_job(state, old)))),
             spec_version: new.versions.last().map_or(0, |version| version.number),
             index: state.index(),
             value_ids: secrets.chain(configs).collect(),
@@ -369,7 +373,7 @@ pub(super) fn rollback_request(
             continue;
         };
         // An earlier `keep` could delete snapshots, and an earlier repository would hide the latest ones.
-        if current.backup.is_some()
+        if was_job(service, number)
             || is_awaited(services().filter_map(current_spec), &current.name)
             || is_finished_job(state, service)
         {

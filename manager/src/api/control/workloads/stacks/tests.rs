@@ -1,4 +1,5 @@
 mod assigned_ports;
+mod jobs;
 mod named_networks;
 mod replicated_volumes;
 mod revisions;

@@ -2,11 +2,10 @@
 
 use bulkhead_proto::Code;
 use bulkhead_proto::backup::{BackupSettings, HOUR_MS, job_specs};
-use bulkhead_proto::wire::change::Change;
 use bulkhead_proto::wire::{
-    Cluster, Dependency, DependencyState, DeployStackRequest, DesiredState, HealthCheck, IngressRoute,
-    PublishedPort, RestartCondition, RestartPolicy, RevisionState, Service, ServiceSpec, Stack, StackLimits,
-    Task, TaskState, TaskStatus, UpdateServiceRequest, UpdateState, UpdateStatus, VolumeMount,
+    Dependency, DependencyState, DeployStackRequest, DesiredState, HealthCheck, IngressRoute, PublishedPort,
+    RestartCondition, RestartPolicy, RevisionState, Service, ServiceSpec, Stack, StackLimits, Task,
+    TaskState, TaskStatus, UpdateServiceRequest, UpdateState, UpdateStatus, VolumeMount,
 };
 use bulkhead_raft::state::{State, create, current_spec, replace};
 
@@ -14,12 +13,12 @@ use super::{commit, deploy, image, request, spec, state, summarize, with_secret}
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::testing::{apply_plan, assert_error};
 use crate::api::control::workloads::services;
-use crate::controllers::orchestrator::{delete_unused_networks, deployment, one_off, revision};
+use crate::controllers::orchestrator::{delete_unused_networks, deployment, revision};
 use crate::plan::ControllerPlan;
 use crate::testing;
 
 /// Returns a stack whose `app` waits for the job `migrate`.
-fn stack(id: u8, image_name: &str) -> DeployStackRequest {
+pub(super) fn stack(id: u8, image_name: &str) -> DeployStackRequest {
     let (mut migrate, mut app) = (spec("migrate", &[]), spec("app", &[]));
     migrate.restart = Some(RestartPolicy {
         condition: RestartCondition::None.into(),
@@ -33,12 +32,12 @@ fn stack(id: u8, image_name: &str) -> DeployStackRequest {
     request(id, vec![migrate, app])
 }
 
-fn service<'a>(state: &'a State, name: &str) -> &'a Service {
+pub(super) fn service<'a>(state: &'a State, name: &str) -> &'a Service {
     state.named::<Service>(name).expect("deployed")
 }
 
 /// Gives the first replica of a service a task of spec version 1, and lets the leader take one step.
-fn observe(state: &mut State, id: u8, name: &str, observed: TaskState) {
+pub(super) fn observe(state: &mut State, id: u8, name: &str, observed: TaskState) {
     let task = Task {
         id: vec![id; 16],
         service_id: service(state, name).id.clone(),
@@ -71,21 +70,9 @@ fn lead_at(state: &mut State, now_ms: i64) {
     }
 }
 
-fn results(state: &State, name: &str) -> Vec<RevisionState> {
+pub(super) fn results(state: &State, name: &str) -> Vec<RevisionState> {
     let parts = service(state, name).revisions.iter();
     parts.map(bulkhead_proto::wire::StackRevision::state).collect()
-}
-
-#[test]
-fn dependent_service_stays_held_after_its_job_has_failed_and_a_redeployment_tries_again() {
-    let mut state = state([image(1, "web:1")]);
-    commit(&mut state, &stack(5, "web:1"));
-    observe(&mut state, 21, "shop_migrate", TaskState::Failed);
-    assert_eq!(results(&state, "shop_app"), [RevisionState::Failed]);
-    assert!(service(&state, "shop_app").is_held());
-    let again = deploy(&state, &stack(6, "web:1")).expect("valid");
-    assert_eq!(summarize(&again), ["migrate replaced", "app replaced"]);
-    assert_eq!(again.revision, 2);
 }
 
 #[test]
@@ -106,48 +93,6 @@ fn deployment_fails_if_it_depends_on_a_service_that_a_failed_one_never_started()
 }
 
 #[test]
-fn deployment_fails_if_a_job_that_runs_at_most_once_is_lost() {
-    let mut state = state([image(1, "web:1")]);
-    let mut file = stack(5, "web:1");
-    file.services[0].restart.get_or_insert_default().once = true;
-    commit(&mut state, &file);
-    observe(&mut state, 21, "shop_migrate", TaskState::Lost);
-    assert_eq!(results(&state, "shop_app"), [RevisionState::Failed]);
-}
-
-#[test]
-fn finished_job_is_no_job_anymore_once_its_spec_is_that_of_a_server() {
-    let mut state = state([image(1, "web:1"), image(2, "web:2")]);
-    let mut job = stack(5, "web:1").services.remove(0);
-    commit(&mut state, &request(5, vec![job.clone()]));
-    observe(&mut state, 21, "shop_migrate", TaskState::Complete);
-    job.image_name = "web:2".into();
-    for has_check in [false, true] {
-        job.health = has_check.then(|| HealthCheck {
-            tcp_port: 80,
-            ..Default::default()
-        });
-        let mut state = state.clone();
-        commit(&mut state, &request(6, vec![job.clone()]));
-        let part = service(&state, "shop_migrate").open_revision();
-        assert_eq!(part.expect("deployed").is_job, !has_check);
-    }
-}
-
-#[test]
-fn one_off_task_never_gets_a_spec_that_waits_for_its_job() {
-    let mut state = state([image(1, "web:1"), image(2, "web:2")]);
-    let version = |state: &State| one_off::spec_version(state, service(state, "shop_app"));
-    commit(&mut state, &stack(5, "web:1"));
-    assert_eq!(version(&state), None);
-    observe(&mut state, 21, "shop_migrate", TaskState::Complete);
-    assert_eq!(version(&state), Some(1));
-    observe(&mut state, 22, "shop_app", TaskState::Running);
-    commit(&mut state, &stack(6, "web:2"));
-    assert_eq!(version(&state), Some(1));
-}
-
-#[test]
 fn cycle_of_dependencies_is_rejected() {
     let mut file = stack(5, "web:1");
     file.services[0].depends_on.push(Dependency {
@@ -156,85 +101,6 @@ fn cycle_of_dependencies_is_rejected() {
     });
     let status = deploy(&state([image(1, "web:1")]), &file).expect_err("a cycle");
     assert!(status.message().contains("have a cycle"), "{status:?}");
-}
-
-#[test]
-fn feature_version_1_accepts_only_a_deployment_in_which_nothing_must_wait() {
-    let cluster = Cluster {
-        root_certificate: b"a root".to_vec(),
-        feature_version: 1,
-        ..testing::cluster_of(&testing::ring(1), [0xC1; 16], 0)
-    };
-    let mut state = testing::state([create(cluster), Change::Create(image(1, "web:1")).into()]);
-    let assert_rejected = |state: &State| {
-        let status = deploy(state, &stack(6, "web:1")).expect_err("it needs an order");
-        let why = "shop_app must wait for shop_migrate";
-        assert_error(&status, Code::Unsupported, why, "--feature-version 2");
-    };
-    assert_rejected(&state);
-    let job = stack(5, "web:1").services.remove(0);
-    commit(&mut state, &request(5, vec![job]));
-    assert_rejected(&state);
-    observe(&mut state, 21, "shop_migrate", TaskState::Complete);
-    assert_eq!(
-        summarize(&deploy(&state, &stack(6, "web:1")).expect("valid")),
-        ["app new"]
-    );
-}
-
-#[test]
-fn deployment_waits_for_its_job_although_the_dependent_service_is_unchanged() {
-    let mut state = state([image(1, "web:1")]);
-    let mut file = stack(5, "web:1");
-    let job = file.services.remove(0);
-    commit(&mut state, &file);
-    observe(&mut state, 21, "shop_app", TaskState::Running);
-    observe(&mut state, 22, "shop_app", TaskState::Running);
-    file.services.push(job);
-    commit(&mut state, &request(6, file.services));
-    assert_eq!(results(&state, "shop_app"), [RevisionState::Succeeded]);
-    observe(&mut state, 23, "shop_migrate", TaskState::Running);
-    assert_eq!(results(&state, "shop_migrate"), [RevisionState::Unspecified]);
-    observe(&mut state, 24, "shop_migrate", TaskState::Failed);
-    assert_eq!(results(&state, "shop_migrate"), [RevisionState::Failed]);
-}
-
-#[test]
-fn rollback_supersedes_a_stuck_deployment_and_leaves_its_job_alone() {
-    let mut state = state([image(1, "web:1"), image(2, "web:2")]);
-    commit(&mut state, &stack(5, "web:1"));
-    observe(&mut state, 21, "shop_migrate", TaskState::Complete);
-    assert!(!service(&state, "shop_app").is_held());
-    observe(&mut state, 22, "shop_app", TaskState::Running);
-    assert_eq!(results(&state, "shop_app"), [RevisionState::Succeeded]);
-
-    commit(&mut state, &stack(6, "web:2"));
-    // The completion of the old job does not count.
-    assert!(
-        deployment::plan(&state, &ControllerPlan::default(), &Default::default(), 9)
-            .steps
-            .is_empty()
-    );
-    assert!(service(&state, "shop_app").is_held());
-    assert_eq!(deploy(&state, &stack(7, "web:2")).expect("valid").revision, 2);
-
-    let rollback = |number| DeployStackRequest {
-        rollback_to: number,
-        ..request(8, Vec::new())
-    };
-    assert!(deploy(&state, &rollback(2)).is_err());
-    commit(&mut state, &rollback(1));
-    let status = service(&state, "shop_app").update.as_ref().expect("an update");
-    assert!(status.is_requested_rollback && !status.is_rollback);
-    let images = ["shop_app", "shop_migrate"]
-        .map(|name| current_spec(service(&state, name)).expect("a spec").image_id[0]);
-    assert_eq!(images, [1, 2]);
-    let expected = [
-        RevisionState::Succeeded,
-        RevisionState::Superseded,
-        RevisionState::Unspecified,
-    ];
-    assert_eq!(results(&state, "shop_app"), expected);
 }
 
 #[test]
