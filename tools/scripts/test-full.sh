@@ -91,7 +91,7 @@ suite_chaos() {
     cargo test --offline --locked --workspace --lib -- --ignored tests::model::any_three_faults
     need_root
     ignored_tests e2e health::
-    ignored_tests e2e outages::
+    ignored_tests e2e outages:: timeouts::
     "$debug/bulkhead" chaos run --driver netns --minutes "${MINUTES:-3}" --report chaos-report/live
     "$debug/bulkhead" chaos run --driver netns --plan tolerated --minutes 2 --report chaos-report/tolerated
     "$debug/bulkhead-sim" attack

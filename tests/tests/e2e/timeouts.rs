@@ -1,8 +1,11 @@
 //! The election timeout and the node timeout are cluster settings.
 
-use std::time::Duration;
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
 
-use bulkhead_tests::{TestCluster, eventually, has_root};
+use bulkhead_harness::namespace::NetworkNamespace;
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, has_root, has_tool, within};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -51,7 +54,7 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
     ];
     for pid in stalled {
         kill(Pid::from_raw(pid), Signal::SIGSTOP).expect("it runs");
-        std::thread::sleep(STALL);
+        thread::sleep(STALL);
         kill(Pid::from_raw(pid), Signal::SIGCONT).expect("it runs");
     }
 
@@ -101,7 +104,7 @@ fn worker_keeps_its_tasks_when_its_restart_takes_longer_than_the_node_timeout() 
     let worker = Pid::from_raw(cluster.pid("worker-1", "bulkhead-worker"));
     kill(launcher, Signal::SIGSTOP).expect("it runs");
     kill(worker, Signal::SIGTERM).expect("it runs");
-    std::thread::sleep(Duration::from_secs(7));
+    thread::sleep(Duration::from_secs(7));
     kill(launcher, Signal::SIGCONT).expect("it runs");
 
     cluster.until_all_ready();
@@ -149,4 +152,100 @@ fn removed_manager_sends_its_workers_away_before_its_state_is_stale() {
             "session ended: the leader no longer accepts this manager",
         );
     }
+}
+
+/// Requests `url` from worker-2 until a new replica responds after the worker has left the manager at `cut_off`. Returns the
+/// longest time that a request has taken.
+fn request_until_updated(cluster: &TestCluster, cut_off: &str, url: &str) -> Duration {
+    let mut longest = Duration::ZERO;
+    within(Duration::from_secs(120), "a new replica responds", || {
+        let has_left = manager_of(cluster, "worker-2") != cut_off;
+        let mut curl = Command::new("curl");
+        curl.args("-sS --fail --insecure --max-time 55 --noproxy * --connect-to".split(' '))
+            .args([&format!("::{}:", cluster.address("worker-2")), url]);
+        let sent = Instant::now();
+        let response = CommandOutput::run(&mut curl, b"").success();
+        longest = longest.max(sent.elapsed());
+        (has_left && response.contains("hello from new"))
+            .then_some(longest)
+            .ok_or(response)
+    })
+}
+
+#[test]
+#[ignore = "runs in `make test-full ONLY=chaos`, because the manager sends its worker away only after 16 s"]
+fn no_request_fails_if_an_update_replaces_all_replicas_while_the_clients_manager_is_cut_off() {
+    if !has_root() || !has_tool("curl") {
+        return;
+    }
+    TestCluster::empty().run_isolated(|cluster| {
+        cluster.ok("dev up --driver netns --subnet 10.87.0 --managers 3 --workers 3");
+        cluster.until_all_ready();
+        use_longest_timeouts(cluster);
+        eventually("worker-2 is the only worker of a follower", || {
+            let manager = manager_of(cluster, "worker-2");
+            let mut others = ["worker-1", "worker-3"].into_iter();
+            let misplaced = match manager == cluster.address(&cluster.leader()) {
+                true => Some("worker-2"),
+                false => others.find(|worker| manager_of(cluster, worker) == manager),
+            };
+            let Some(worker) = misplaced else { return Ok(()) };
+            cluster.ok(&format!("dev kill {worker}"));
+            cluster.ok(&format!("dev start {worker}"));
+            cluster.until(worker, "ready");
+            Err(format!("{worker} had a session with {manager}"))
+        });
+        cluster.pack("web:1");
+        cluster.ok("node update --label-add runs=old worker-1");
+        cluster.ok("node update --label-add runs=new worker-3");
+        // With `continue`, the update of a route does not wait for worker-2 to report its responses.
+        let flags = "--health-http 80/health --health-interval 500ms --update-order start-first \
+                     --update-failure-action continue --constraint node.labels.runs==old";
+        cluster.ok(&format!(
+            "service create --name port --publish 8080:80 {flags} web:1"
+        ));
+        cluster.ok(&format!(
+            "service create --name site --ingress shop.localhost:80 {flags} web:1"
+        ));
+
+        // The manager still responds to its worker's pings, but has no news.
+        let (cut_off, others): (Vec<_>, Vec<_>) = MANAGERS
+            .into_iter()
+            .partition(|name| cluster.address(name) == manager_of(cluster, "worker-2"));
+        let manager = cluster.pid(cut_off[0], "bulkhead-manager").cast_unsigned();
+        let rules = format!(
+            "add table inet firewall\n\
+             add chain inet firewall input {{ type filter hook input priority 0; }}\n\
+             add rule inet firewall input ip saddr {{ {}, {} }} drop\n",
+            cluster.address(others[0]),
+            cluster.address(others[1])
+        );
+        let manager = NetworkNamespace::of(manager).expect("the manager runs");
+        manager.tool("nft -f -", &rules).expect("nft adds the rules");
+
+        let address = cluster.address(cut_off[0]);
+        thread::scope(|scope| {
+            let clients = ["http://localhost:8080/", "https://shop.localhost/"]
+                .map(|url| scope.spawn(|| request_until_updated(cluster, &address, url)));
+            let socket = cluster.socket(others[0]);
+            for service in ["port", "site"] {
+                let line = format!(
+                    "service update -d --hostname new --constraint-rm node.labels.runs==old --constraint-add node.labels.runs==new \
+                     {service} --socket {}",
+                    socket.display()
+                );
+                eventually(&line, || {
+                    let output = cluster.run(&line);
+                    (output.code == 0).then_some(()).ok_or_else(|| output.describe())
+                });
+            }
+            for client in clients {
+                let wait = client.join().expect("no request fails");
+                assert!(
+                    wait > Duration::from_secs(5),
+                    "the worker was outdated for only {wait:?}"
+                );
+            }
+        });
+    });
 }

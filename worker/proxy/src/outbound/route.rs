@@ -36,7 +36,7 @@ const LAUNCHER_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns how long a connection waits while one of two nodes is outdated: it lacks the issuer of the other's certificate, or
 /// knows only replicas that an update has replaced. A worker whose manager is silent or removed must first find another one,
 /// which takes up to the `node_timeout`.
-fn outdated_node_timeout(node_timeout: Duration) -> Duration {
+pub(crate) fn outdated_node_timeout(node_timeout: Duration) -> Duration {
     node_timeout.clamp(HeartbeatTimeouts::DEFAULT.node, *NODE_TIMEOUTS.end())
 }
 

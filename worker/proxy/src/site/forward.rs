@@ -6,7 +6,8 @@
 use super::SiteConnection;
 use super::table::SiteNode;
 use crate::inbound::connect::{self, ProxiedStreamEndpoint as _};
-use crate::tunnel::TunnelStream;
+use crate::outbound::route::outdated_node_timeout;
+use crate::tunnel::{TASK_DEPARTED, TunnelStream};
 use bulkhead_platform::net::limiter::WatchedStream;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -76,7 +77,12 @@ impl SiteConnection {
                     match result {
                         Ok(stream) => return Some(TlsEndpoint::Remote(node, stream)),
                         Err(io::ErrorKind::ConnectionRefused) => {}
-                        Err(_) => patience = NODE_TIMEOUT,
+                        // One of the two nodes is outdated, for as long as that is the response.
+                        Err(TASK_DEPARTED) => {
+                            let limit = outdated_node_timeout(self.mesh.table().node_timeout);
+                            patience = patience.max(limit.min(started.elapsed() + KEY_TIMEOUT));
+                        }
+                        Err(_) => patience = patience.max(NODE_TIMEOUT),
                     }
                     pending.remove(&node);
                     *failures.entry(node).or_default() += 1;
@@ -84,7 +90,7 @@ impl SiteConnection {
                 () = sleep(HEDGE_DELAY) => {
                     for node in pending.iter().filter(|node| !failures.contains_key(node)) {
                         paths.doubt(node.address);
-                        patience = NODE_TIMEOUT;
+                        patience = patience.max(NODE_TIMEOUT);
                     }
                 }
             }

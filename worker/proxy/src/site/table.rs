@@ -342,7 +342,7 @@ impl SiteTable {
                 }
                 // A deployment does not wait for an authority, which may need DNS records that do not exist yet.
                 let lacks_key = !site.uses_acme && !self.keys.contains_key(&site.host);
-                if lacks_key && self.nodes_of(site).any(|node| self.is_local(node)) {
+                if lacks_key && self.runs(site) {
                     return RouteReadiness::NoCertificate;
                 }
             }
@@ -356,6 +356,11 @@ impl SiteTable {
             self.keys.get(host).is_some_and(|key| Arc::ptr_eq(key, old))
         };
         !before.keys.iter().all(is_kept)
+    }
+
+    /// Returns whether a task of a site is assigned to this node.
+    pub(crate) fn runs(&self, site: &Site) -> bool {
+        self.nodes_of(site).any(|node| self.is_local(node))
     }
 
     /// Returns the other nodes on which the TLS of a site ends.

@@ -282,6 +282,39 @@ async fn node_that_loses_its_last_replica_frees_the_key_and_drains_through_anoth
 }
 
 #[tokio::test]
+async fn outdated_node_waits_until_it_learns_where_the_site_has_moved() {
+    let mut cluster = TestCluster::start(&[1], large_budget).await;
+    let outdated = Backend {
+        task: TaskId::from_bytes([1; 16]),
+        port: cluster.port,
+        node_address: Some(cluster.nodes[1].mesh_address),
+    };
+    for node in [1, 2] {
+        let config = cluster.config(node, &[2]);
+        cluster.nodes[usize::from(node)].configure(&config).await;
+    }
+    let stream = TcpStream::connect(cluster.nodes[0].https)
+        .await
+        .expect("a connection");
+    let connector = TlsConnector::from(Arc::new(client_config(cluster.roots.clone(), &TLS13)));
+    let handshake = tokio::spawn(connector.connect(HOST.try_into().expect("a name"), stream));
+    let client = ExternalClient {
+        address: Ipv4Addr::LOCALHOST.into(),
+        port: 443,
+    };
+    let mesh = &cluster.nodes[0].proxy.mesh;
+    let routed = mesh.connect_site_backend("shop_web", outdated, client).await;
+
+    tokio::time::sleep(Duration::from_secs(3)).await; // longer than a connection waits for a key
+    cluster.place(&[2]).await;
+    get(&mut handshake.await.expect("no panic").expect("a handshake")).await;
+    assert_eq!(
+        routed.err().map(|error| error.kind()),
+        Some(crate::tunnel::TASK_DEPARTED)
+    );
+}
+
+#[tokio::test]
 async fn replaced_proxy_drains_forwarded_connections_at_either_end() {
     for node in [0, 1] {
         let cluster = TestCluster::start(&[1], large_budget).await;

@@ -121,7 +121,8 @@ impl SiteRequest {
 }
 
 impl ServiceMesh {
-    /// Asks `node` to end the TLS of a connection. Fails with `ConnectionRefused` if it lacks the site or its key.
+    /// Asks `node` to end the TLS of a connection. Fails with [`TASK_DEPARTED`] if it runs no task of the site, and with
+    /// `ConnectionRefused` if it lacks only the key.
     pub(crate) async fn open_site_stream(
         &self,
         node: SiteNode,
@@ -287,7 +288,10 @@ impl InboundSiteTunnel {
                             .boxed(),
                     );
                 }
-                StatusCode::MISDIRECTED_REQUEST
+                match table.find(&server_name).is_some_and(|site| table.runs(site)) {
+                    true => StatusCode::MISDIRECTED_REQUEST,
+                    false => status_of(TASK_DEPARTED),
+                }
             }
             Some(SiteRequest::Backend { task, port, client }) => {
                 if let Ok(service) = mesh
@@ -310,7 +314,7 @@ impl InboundSiteTunnel {
                             .boxed(),
                     );
                 }
-                StatusCode::BAD_GATEWAY
+                status_of(TASK_DEPARTED)
             }
             Some(SiteRequest::Drain) => {
                 if let Some(drain) = lock(&mesh.forwarder_drains).remove(&caller) {
