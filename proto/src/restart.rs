@@ -21,9 +21,23 @@ pub fn change_condition(policy: &mut RestartPolicy, new: RestartCondition) {
     policy.set_condition(new);
 }
 
-/// Returns whether the service has a job mode, from a stack file, the CLI or Docker's API.
+/// Returns whether the service has a job mode, from a stack file, the CLI or Docker's API. In a stack file, it also has one if
+/// another service waits for its completion.
 pub fn has_job_mode(spec: &ServiceSpec) -> bool {
     spec.job.is_some() || spec.restart.is_some_and(|policy| policy.is_job())
+}
+
+/// Returns whether the service has a job mode or a schedule.
+pub fn is_declared_job(spec: &ServiceSpec) -> bool {
+    has_job_mode(spec) || spec.schedule.is_some()
+}
+
+/// Returns whether the health check of the service's image is ignored. That check is for a server, and would interrupt a job
+/// that shares its image.
+pub fn ignores_image_check(spec: &ServiceSpec) -> bool {
+    spec.health
+        .as_ref()
+        .map_or_else(|| is_declared_job(spec), |check| check.none)
 }
 
 /// Returns whether `policy` restarts a task that terminated with `status` after `restarts` restarts.

@@ -193,9 +193,16 @@ fn spec(
         }
     }
     if let Some(policy) = &mut spec.restart
+        && has_job_mode(service)
+        && restart::condition(policy) == RestartCondition::Any
+    {
+        policy.set_condition(RestartCondition::OnFailure);
+        notes.push("as under Swarm, a job that has succeeded is not restarted".to_owned());
+    }
+    if let Some(policy) = &mut spec.restart
         && restart::condition(policy) != RestartCondition::Any
     {
-        policy.is_job = Some(has_job_mode(service));
+        policy.is_job = Some(has_job_mode(service) || is_awaited(application, service));
     }
     spec
 }

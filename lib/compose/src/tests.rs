@@ -584,7 +584,7 @@ services:
     let modes = specs.services.iter().map(|spec| spec.restart?.is_job);
     assert_eq!(
         Vec::from_iter(modes),
-        [Some(false), None, None, Some(true), Some(false)]
+        [Some(false), None, None, Some(true), Some(true)]
     );
     assert!(specs.services[2].command.is_empty());
     let migrate = &specs.services[0];
@@ -610,6 +610,7 @@ fn service_with_a_deploy_section_restarts_as_under_swarm_unless_it_says_otherwis
             Never,
         ),
         ("deploy: {mode: global-job}", "", OnFailure),
+        ("restart: always, deploy: {mode: replicated-job}", "", OnFailure),
         ("deploy: {replicas: 1}", awaited, Never),
         ("deploy: {mode: replicated-job}", awaited, Never),
         ("deploy: {restart_policy: {delay: 1s}}", awaited, Never),

@@ -46,13 +46,13 @@ pub struct HealthCheckConfig {
 
 impl HealthCheckConfig {
     /// Merges the service's health check with the image's, which supplies the unset fields. Returns `None` if
-    /// neither defines a probe or the service disables the check.
+    /// neither defines a probe, the service disables the check, or it is a job without a check of its own.
     pub fn resolve(spec: &ServiceSpec, image: &ImageConfig) -> Option<HealthCheckConfig> {
-        let none = HealthCheck::default();
-        let [spec, image] = [&spec.health, &image.health].map(|health| health.as_ref().unwrap_or(&none));
-        if spec.none {
+        if bulkhead_proto::restart::ignores_image_check(spec) {
             return None;
         }
+        let none = HealthCheck::default();
+        let [spec, image] = [&spec.health, &image.health].map(|health| health.as_ref().unwrap_or(&none));
         let configured = |number: fn(&HealthCheck) -> u64| {
             [number(spec), number(image)].into_iter().find(|value| *value > 0)
         };
@@ -226,6 +226,23 @@ mod tests {
             ..Default::default()
         };
         HealthCheckConfig::resolve(&spec, &image)
+    }
+
+    #[test]
+    fn job_has_the_check_of_its_image_only_if_it_configures_it() {
+        let image = ImageConfig {
+            health: health_check(|health| health.command = vec!["/ok".into()]),
+            ..Default::default()
+        };
+        for (is_job, retries, expected) in [(false, None, true), (true, None, false), (true, Some(2), true)] {
+            let mut spec = ServiceSpec::default();
+            spec.restart.get_or_insert_default().is_job = Some(is_job);
+            spec.health = retries.map(|retries| HealthCheck {
+                retries,
+                ..Default::default()
+            });
+            assert_eq!(HealthCheckConfig::resolve(&spec, &image).is_some(), expected);
+        }
     }
 
     #[test]

@@ -327,11 +327,14 @@ impl CreateServiceArgs {
             set_variables(&mut spec, &field::environment_file(&content)?);
         }
         set_variables(&mut spec, &self.env);
+        self.settings.apply(&mut spec);
         if mode.job {
             let restart = spec.restart.get_or_insert_default();
-            (restart.condition, restart.is_job) = (RestartCondition::OnFailure.into(), Some(true));
+            restart.is_job = Some(true);
+            if restart.condition() != RestartCondition::None {
+                restart.set_condition(RestartCondition::OnFailure);
+            }
         }
-        self.settings.apply(&mut spec);
         self.names.apply(&mut spec);
         for mount in [self.volume, self.tmpfs, self.mount, self.device].concat() {
             mount.add_to(&mut spec);

@@ -73,16 +73,12 @@ fn help(failing: &FailingReplica, last: &ListItem, service: &str) -> String {
         .of::<Task>()
         .is_some_and(|task| task.state() == TaskState::Complete);
     let next = match (failing.will_restart, succeeded) {
-        (true, true) => {
-            "if the task is meant to exit, set 'restart: on-failure' (--restart-condition on-failure)"
+        (_, true) => {
+            "if the task is meant to exit, set 'deploy.mode: replicated-job', or create the service with '--mode job'"
         }
         (true, false) => "the task is restarted until you update or remove the service",
         (false, false) => {
             "the task will not be restarted: deploy a fix, or run it again with 'bulkhead service restart'"
-        }
-        (false, true) => {
-            "the task will not be restarted: run it again with 'bulkhead service restart', or set \
-             'restart: always' (--restart-condition any)"
         }
     };
     format!("'bulkhead service logs {service}' shows its full log; {next}")

@@ -35,8 +35,8 @@ use crate::workers::uptime::{self, ConfirmedUptimes, Uptimes};
 /// The message of an update that has completed without evidence about its responses.
 const NOT_COMPARED: &str = "the update had too few requests to compare the server errors of its versions";
 /// Why a task that has exited with 0 fails its update.
-const MAY_BE_JOB: &str =
-    "a server must keep running; a service that runs to completion needs the mode replicated-job";
+const MAY_BE_JOB: &str = "it must keep running, because it is always restarted or has a port or a health check, \
+    which can be that of its image; a job needs the mode replicated-job";
 /// Maximum time by which `monitored_until` can lie ahead. It allows for a new leader whose clock is behind.
 const MAX_MONITORING_AHEAD_MS: i64 = 60_000;
 
@@ -385,7 +385,7 @@ pub(crate) fn is_server(state: &State, spec: &wire::ServiceSpec) -> bool {
     let restart = spec.restart.unwrap_or_default();
     match restart.is_job {
         _ if restart::condition(&restart) == RestartCondition::Any => true,
-        _ if restart::has_job_mode(spec) || spec.schedule.is_some() => false,
+        _ if restart::is_declared_job(spec) => false,
         Some(_) => !spec.ports.is_empty() || !spec.ingress.is_empty() || has_health_check(state, spec),
         // Its job mode may be unknown, and a job often shares the image of a server.
         None => can_overlap_when_moved(spec),

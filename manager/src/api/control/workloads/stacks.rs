@@ -292,7 +292,9 @@ fn plan_services<'a>(
             siblings,
         ))?;
         let resolved = services::resolve(state, &requested, current, with);
-        let resolved = with.collect(resolved)?;
+        let resolved = with
+            .collect(resolved)?
+            .map(|spec| revisions::keep_finished_job(state, old, spec));
         // The check for conflicts takes quadratic time. A list that is too long has its own error.
         let has_few_ports = |spec: &&ServiceSpec| spec.ports.len() <= limits::MAX_SPEC_LIST_ENTRIES;
         if let Some(spec) = resolved.as_ref().filter(has_few_ports) {

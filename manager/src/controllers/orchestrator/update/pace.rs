@@ -87,7 +87,7 @@ pub(super) fn has_health_check(state: &State, spec: &ServiceSpec) -> bool {
         check.is_some_and(has_probe)
     };
     match &spec.health {
-        Some(check) if check.none => false,
+        _ if bulkhead_proto::restart::ignores_image_check(spec) => false,
         Some(check) if has_probe(check) => true,
         Some(_) | None => {
             let image = state.unrestricted().by_id::<Image>(&spec.image_id);

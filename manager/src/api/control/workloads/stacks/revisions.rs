@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::restart;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
     DeployStackRequest, Image, RevisionState, Service, ServiceSpec, StackChange, StackRevision, Task,
     TaskState, UpdateState,
@@ -50,6 +51,18 @@ fn is_finished_job(state: &State, service: &Service) -> bool {
     is_complete
         && current_spec(service)
             .is_some_and(|spec| !is_server(state, spec) && states.len() == spec.replicas as usize)
+}
+
+/// Keeps a job that has succeeded from becoming a server, and so from running again, until its task template changes.
+pub(super) fn keep_finished_job(state: &State, old: Option<&Service>, mut spec: ServiceSpec) -> ServiceSpec {
+    if let Some((old, current)) = old.zip(old.and_then(current_spec))
+        && spec.restart.is_some_and(|policy| policy.is_job == Some(false))
+        && task_template(current) == task_template(&spec)
+        && is_finished_job(state, old)
+    {
+        spec.restart.get_or_insert_default().is_job = current.restart.and_then(|policy| policy.is_job);
+    }
+    spec
 }
 
 /// Describes what a service holds if it has `spec`. Without tasks, it holds only its ports.

@@ -200,19 +200,32 @@ fn job_mode_is_dropped_at_feature_version_1() {
     assert_eq!(stored.restart.expect("a policy").is_job, None);
 }
 
-/// A client of release 0.1 sends no job mode.
+/// A client of release 0.1 sends no job mode, and a job loses it when no service waits for it anymore.
 #[test]
-fn job_that_has_succeeded_does_not_run_again_if_only_its_client_changes() {
-    for (before, after, once) in [
-        (None, Some(true), false),
-        (Some(true), None, false),
-        (None, Some(false), true),
-    ] {
+fn job_that_has_succeeded_does_not_run_again_if_only_its_mode_changes() {
+    for before in [None, Some(true)] {
+        for after in [None, Some(true), Some(false)] {
+            let mut state = state([checked_image().into_object()]);
+            commit(&mut state, &lone_job(5, before, false));
+            observe(&mut state, 21, "shop_migrate", TaskState::Complete);
+            for id in [6, 7] {
+                commit(&mut state, &lone_job(id, after, false));
+                let job = service(&state, "shop_migrate");
+                let outcome = (job.versions.len(), update::must_stay_up(&state, job));
+                assert_eq!(outcome, (1, false), "{before:?} {after:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn server_that_has_exited_starts_again_unless_it_runs_at_most_once() {
+    for once in [false, true] {
         let mut state = state([checked_image().into_object()]);
-        commit(&mut state, &lone_job(5, before, once));
+        commit(&mut state, &lone_job(5, Some(false), once));
         observe(&mut state, 21, "shop_migrate", TaskState::Complete);
-        let again = deploy(&state, &lone_job(6, after, once)).expect("valid");
-        assert_eq!(summarize(&again), ["migrate changed"], "{before:?} {after:?}");
+        let again = deploy(&state, &lone_job(6, Some(false), once)).expect("valid");
+        assert_eq!(summarize(&again) == ["migrate replaced"], !once);
     }
 }
 
