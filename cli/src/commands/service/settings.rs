@@ -61,6 +61,11 @@ impl ServiceSettingsArgs {
         self.health.apply(spec);
         self.process.apply(spec);
     }
+
+    /// Returns whether the flags include `--restart-condition any`.
+    pub(super) fn restarts_always(&self) -> bool {
+        self.rollout.restart_condition == Some(RestartCondition::Any.into())
+    }
 }
 
 /// Flags for restarts, rolling updates and placement.

@@ -290,7 +290,15 @@ impl CreateServiceArgs {
             let flag = word.split('=').next().unwrap_or(word);
             format!("{flag} follows the image, so it is passed to the task; put flags for the service before the image")
         });
-        misplaced.into_iter().chain(self.docker.notes()).collect()
+        let overridden =
+            (self.mode.is_some_and(|mode| mode.job) && self.settings.restarts_always()).then(|| {
+                "a job that has succeeded is not restarted, so its restart condition is on-failure".to_owned()
+            });
+        misplaced
+            .into_iter()
+            .chain(overridden)
+            .chain(self.docker.notes())
+            .collect()
     }
 
     /// Builds a spec from the flags. Unset values are left to the cluster's defaults.

@@ -119,6 +119,9 @@ fn docker_flags_that_behave_differently_in_bulkhead_print_a_note() {
         ("web:1 --appendonly yes", None),
         ("--log-opt max-size=1m web:1", Some("--log-opt")),
         ("--log-driver none web:1", None),
+        ("--mode job --restart-condition any web:1", Some("on-failure")),
+        ("--mode job web:1", None),
+        ("--restart-condition any web:1", None),
         ("--with-registry-auth web:1", Some("registry login")),
         ("--detach=false --endpoint-mode vip web:1", None),
     ] {
