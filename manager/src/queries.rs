@@ -1,6 +1,6 @@
 //! Queries of the replicated state that several parts of the manager share.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_identity::Certificate;
@@ -11,8 +11,7 @@ use bulkhead_proto::object::rollback_target;
 use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
-    AddressLease, Cluster, Kind, Node, NodeKey, NodeStatus, RestartCondition, Service, ServiceSpec, Task,
-    TaskState, UpdateState, Volume,
+    AddressLease, Cluster, Kind, Node, NodeKey, NodeStatus, Service, ServiceSpec, Task, UpdateState, Volume,
 };
 use bulkhead_proto::{NodeId, Role, limits};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
@@ -103,23 +102,6 @@ pub fn is_on_down_node(state: &State, task: &Task) -> bool {
 /// Returns the tasks of a service, except for its one-off tasks.
 pub(crate) fn replica_tasks<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
     state.users_of::<Task>(service).filter(|task| !task.is_one_off())
-}
-
-/// Returns the number of replicas whose latest task has completed, or 0 if the service's tasks do not run to completion.
-pub(crate) fn completed_replicas(state: &State, service: &Service) -> u32 {
-    if !current_spec(service).is_some_and(runs_to_completion) {
-        return 0;
-    }
-    let mut by_age: Vec<&Task> = replica_tasks(state, service).collect();
-    by_age.sort_by_key(|task| task.meta.as_ref().map_or(0, |meta| meta.created_index));
-    let newest: BTreeMap<u32, TaskState> = by_age.iter().map(|task| (task.slot, task.state())).collect();
-    let done = newest.values().filter(|state| **state == TaskState::Complete);
-    u32::try_from(done.count()).unwrap_or(u32::MAX)
-}
-
-fn runs_to_completion(spec: &ServiceSpec) -> bool {
-    let restart = spec.restart.unwrap_or_default().condition();
-    spec.schedule.is_some() || matches!(restart, RestartCondition::None | RestartCondition::OnFailure)
 }
 
 /// Returns the volumes on a node. A replicated volume counts only on its primary.

@@ -11,6 +11,7 @@ use bulkhead_raft::state::{State, current_spec};
 
 use super::to_seconds;
 use crate::backups::{Job, status};
+use crate::controllers::orchestrator::update::completed_replicas;
 use crate::queries;
 
 /// Maximum number of services that have their own series.
@@ -136,9 +137,7 @@ impl<'a> ServiceSummary<'a> {
         let spec = current_spec(service).filter(|spec| !service.removing && spec.schedule.is_none())?;
         Some(Self {
             name: &spec.name,
-            desired: spec
-                .replicas
-                .saturating_sub(queries::completed_replicas(state, service)),
+            desired: spec.replicas.saturating_sub(completed_replicas(state, service)),
             replicas: tasks
                 .by_service_id
                 .get(&service.id[..])

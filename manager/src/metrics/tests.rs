@@ -1,6 +1,6 @@
 use bulkhead_proto::wire::{
-    Change, DesiredState, Node, NodeKey, NodeStatus, RestartCondition, RestartPolicy, Role, Service,
-    ServiceSpec, ServiceVersion, Task, TaskState, TaskStatus,
+    Change, DesiredState, Node, NodeKey, NodeStatus, PublishedPort, RestartCondition, RestartPolicy, Role,
+    Service, ServiceSpec, ServiceVersion, Task, TaskState, TaskStatus,
 };
 use bulkhead_raft::state::{State, create};
 
@@ -26,8 +26,8 @@ fn worker(number: usize, status: NodeStatus, not_after: i64) -> Change {
     })
 }
 
-fn service(number: usize, replicas: u32, condition: RestartCondition) -> Change {
-    let spec = ServiceSpec {
+fn spec(number: usize, replicas: u32, condition: RestartCondition) -> ServiceSpec {
+    ServiceSpec {
         name: format!("service-{number}"),
         replicas,
         restart: Some(RestartPolicy {
@@ -35,7 +35,14 @@ fn service(number: usize, replicas: u32, condition: RestartCondition) -> Change 
             ..Default::default()
         }),
         ..Default::default()
-    };
+    }
+}
+
+fn service(number: usize, replicas: u32, condition: RestartCondition) -> Change {
+    service_with(number, spec(number, replicas, condition))
+}
+
+fn service_with(number: usize, spec: ServiceSpec) -> Change {
     create(Service {
         id: id(number),
         versions: vec![ServiceVersion {
@@ -133,6 +140,24 @@ fn completed_replicas_of_a_job_are_not_reported_as_missing() {
         &[
             r#"bulkhead_service_replicas_desired{service="service-1"} 1"#,
             r#"bulkhead_service_replicas_running{service="service-1"} 1"#,
+        ],
+    );
+}
+
+#[test]
+fn server_that_has_exited_with_0_is_reported_as_missing() {
+    let mut spec = spec(1, 1, RestartCondition::None);
+    spec.ports.push(PublishedPort::default());
+    let state = state_of([
+        worker(1, NodeStatus::Ready, 0),
+        service_with(1, spec),
+        task(1, 1, Some(1), TaskState::Complete),
+    ]);
+    assert_has_samples(
+        &scrape_state(&state),
+        &[
+            r#"bulkhead_service_replicas_desired{service="service-1"} 1"#,
+            r#"bulkhead_service_replicas_running{service="service-1"} 0"#,
         ],
     );
 }

@@ -13,7 +13,7 @@
 mod pace;
 mod progress;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
@@ -29,7 +29,7 @@ pub(crate) use self::progress::UpdateProgress;
 use self::progress::{SlotPhase, attempted_versions};
 use super::cron::DueCronRuns;
 use super::replicated::{Slots, can_overlap_when_moved};
-use crate::queries::feature_version;
+use crate::queries::{feature_version, replica_tasks};
 use crate::workers::uptime::{self, ConfirmedUptimes, Uptimes};
 
 /// The message of an update that has completed without evidence about its responses.
@@ -321,7 +321,7 @@ fn keep_monitoring(
         return update;
     }
     let attempted = attempted_versions(service);
-    let tasks = crate::queries::replica_tasks(monitor.state, service);
+    let tasks = replica_tasks(monitor.state, service);
     for task in tasks.filter(|task| task.is_serving() && attempted.contains(&task.spec_version)) {
         // A worker without a manager restarts a task itself and reports no crash, so the new run gets a whole period.
         let until = match task.status.as_ref().map_or(0, |status| status.restarts) {
@@ -385,11 +385,15 @@ pub(crate) fn is_server(state: &State, spec: &wire::ServiceSpec) -> bool {
     let restart = spec.restart.unwrap_or_default();
     match restart.is_job {
         _ if restart::condition(&restart) == RestartCondition::Any => true,
-        _ if restart::is_declared_job(spec) => false,
-        Some(_) => !spec.ports.is_empty() || !spec.ingress.is_empty() || has_health_check(state, spec),
+        Some(_) => may_be_server(state, spec),
         // Its job mode may be unknown, and a job often shares the image of a server.
         None => can_overlap_when_moved(spec),
     }
+}
+
+fn may_be_server(state: &State, spec: &wire::ServiceSpec) -> bool {
+    !restart::is_declared_job(spec)
+        && (!spec.ports.is_empty() || !spec.ingress.is_empty() || has_health_check(state, spec))
 }
 
 /// Returns whether the service's tasks fail even if they exit with 0. A job that another service waits for may share the health
@@ -404,6 +408,20 @@ pub(crate) fn must_stay_up(state: &State, service: &wire::Service) -> bool {
     restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any
         || !(service.revisions.last().is_some_and(was_awaited)
             || is_awaited(state.services().filter_map(current_spec), &spec.name))
+}
+
+/// Returns the number of replicas whose latest task has completed, or 0 if the service's tasks do not run to completion.
+pub(crate) fn completed_replicas(state: &State, service: &wire::Service) -> u32 {
+    let is_scheduled = current_spec(service).is_some_and(|spec| spec.schedule.is_some());
+    let has_completed = replica_tasks(state, service).any(|task| task.state() == TaskState::Complete);
+    if !has_completed || (!is_scheduled && must_stay_up(state, service)) {
+        return 0;
+    }
+    let mut by_age: Vec<&wire::Task> = replica_tasks(state, service).collect();
+    by_age.sort_by_key(|task| task.meta.as_ref().map_or(0, |meta| meta.created_index));
+    let newest: BTreeMap<u32, TaskState> = by_age.iter().map(|task| (task.slot, task.state())).collect();
+    let done = newest.values().filter(|state| **state == TaskState::Complete);
+    u32::try_from(done.count()).unwrap_or(u32::MAX)
 }
 
 /// Returns whether one of `specs` depends on the completion of the service `name`.
@@ -449,11 +467,8 @@ pub(super) fn describe(failed: &wire::Task) -> String {
             .any(|verb| first == format!("{verb} by signal {signal}")),
         (None, None) => false,
     };
-    let reason = match if is_repeated {
-        hint
-    } else {
-        status.message.as_str()
-    } {
+    let details = if is_repeated { hint } else { &status.message };
+    let reason = match details {
         "" if status.state() == TaskState::Complete => MAY_BE_JOB,
         reason => reason,
     };

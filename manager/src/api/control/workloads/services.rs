@@ -27,8 +27,9 @@ use crate::api::control::images::check_digest_in_name;
 use crate::api::control::object::{StateObject, current_spec, find, label};
 use crate::api::control::storage::backup_jobs;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
+use crate::controllers::orchestrator::update::completed_replicas;
 use crate::ownership::assigned_ports;
-use crate::queries::{completed_replicas, is_on_down_node};
+use crate::queries::is_on_down_node;
 use crate::status_error::failed_precondition;
 
 /// Maximum number of routes among the URLs of a listed service.
