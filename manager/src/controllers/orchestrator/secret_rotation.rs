@@ -7,7 +7,7 @@ use bulkhead_proto::object::{current_spec, rollback_target};
 use bulkhead_proto::wire::{Config, Kind, Secret, Service, ServiceSpec, Task};
 use bulkhead_raft::state::{ObjectKey, State};
 
-use super::{deployment, revision};
+use super::{deployment, revision, update};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::is_update_fallible;
 
@@ -150,7 +150,9 @@ fn with_new_value(
     // Retry a paused update only once, with the new value. Revising with an unchanged spec would retry it
     // again.
     let spec_changed = Some(&spec) != current_spec(service);
-    if spec_changed && let Ok(revised) = revision::revise(&updated, spec, now_ms) {
+    if spec_changed
+        && let Ok(revised) = revision::revise(&updated, update::keep_server(state, service, spec), now_ms)
+    {
         updated = revised;
         // A failure with the new value is not one of the deployment before it.
         deployment::end_monitoring(&mut updated);
@@ -182,8 +184,8 @@ fn replace_references(spec: &mut ServiceSpec, old: ObjectKey, new: &[u8]) {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{
-        Change, RevisionState, SecretReference, ServiceVersion, StackRevision, TaskState, TaskStatus,
-        UpdateState, UpdateStatus,
+        Change, PublishedPort, RestartCondition, RevisionState, SecretReference, ServiceVersion,
+        StackRevision, TaskState, TaskStatus, UpdateState, UpdateStatus,
     };
     use bulkhead_raft::state::StateObject as _;
     use bulkhead_raft::state::{create, replace};
@@ -312,6 +314,28 @@ mod tests {
             state.secrets().map(|secret| secret.id[0]).collect::<Vec<_>>(),
             [3]
         );
+    }
+
+    #[test]
+    fn running_server_without_a_job_mode_must_stay_up_with_its_new_secret() {
+        let mut server = service(1);
+        let spec = server.versions[0].spec.as_mut().expect("a spec");
+        spec.ports.push(PublishedPort::default());
+        let restart = spec.restart.get_or_insert_default();
+        restart.set_condition(RestartCondition::None);
+        restart.once = true;
+        let mut cluster = testing::cluster_of(&testing::ring(1), [0xC1; 16], 0);
+        (cluster.root_certificate, cluster.feature_version) = (b"a root".to_vec(), 2);
+        let mut state = testing::state([
+            create(cluster),
+            create(secret(1, 0)),
+            create(server),
+            create(task(false)),
+        ]);
+        commit(&mut state, vec![replace(secret(1, 2)), create(secret(2, 0))]);
+        assert_eq!(pass(&mut state), [(1, 1), (2, 2)]);
+        let server = state.services().next().expect("the service");
+        assert!(update::must_stay_up(&state, server));
     }
 
     #[test]

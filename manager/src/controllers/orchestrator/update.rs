@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
     self, DependencyState, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState,
 };
@@ -394,6 +395,28 @@ pub(crate) fn is_server(state: &State, spec: &wire::ServiceSpec) -> bool {
 fn may_be_server(state: &State, spec: &wire::ServiceSpec) -> bool {
     !restart::is_declared_job(spec)
         && (!spec.ports.is_empty() || !spec.ingress.is_empty() || has_health_check(state, spec))
+}
+
+/// Completes `spec`, the next one of `service`, if it does not say whether it has a job mode, as in release 0.1. A server then stays
+/// one. So does a service that could be a job, if the new spec replaces a running task, which has passed any health check.
+pub(crate) fn keep_server(
+    state: &State,
+    service: &wire::Service,
+    mut spec: wire::ServiceSpec,
+) -> wire::ServiceSpec {
+    let is_unknown = |policy: wire::RestartPolicy| {
+        policy.is_job.is_none() && restart::condition(&policy) != RestartCondition::Any
+    };
+    if spec.restart.is_some_and(is_unknown)
+        && GatedFeature::JobModes.is_enabled(feature_version(state))
+        && let Some(current) = current_spec(service).filter(|current| may_be_server(state, current))
+        && (current.restart.is_some_and(|policy| policy.is_job.is_some())
+            || (task_template(current) != task_template(&spec)
+                && replica_tasks(state, service).any(|task| task.state() == TaskState::Running)))
+    {
+        spec.restart.get_or_insert_default().is_job = Some(false);
+    }
+    spec
 }
 
 /// Returns whether the service's tasks fail even if they exit with 0. A job that another service waits for may share the health

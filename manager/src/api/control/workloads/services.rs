@@ -27,7 +27,7 @@ use crate::api::control::images::check_digest_in_name;
 use crate::api::control::object::{StateObject, current_spec, find, label};
 use crate::api::control::storage::backup_jobs;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
-use crate::controllers::orchestrator::update::completed_replicas;
+use crate::controllers::orchestrator::update::{completed_replicas, keep_server};
 use crate::ownership::assigned_ports;
 use crate::queries::is_on_down_node;
 use crate::status_error::failed_precondition;
@@ -103,6 +103,7 @@ pub(crate) fn revised(
     spec: ServiceSpec,
     now_ms: i64,
 ) -> Result<Service, ServiceRevisionError> {
+    let spec = keep_server(state, service, spec);
     let needs_version = current_spec(service).is_some_and(|current| current.priority != spec.priority)
         && !GatedFeature::PriorityInPlace.is_enabled(crate::queries::feature_version(state));
     let revise = |service: &Service| {

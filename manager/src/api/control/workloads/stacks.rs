@@ -33,6 +33,7 @@ use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::controllers::orchestrator::deployment::with_deferred_settings;
 use crate::controllers::orchestrator::revision;
+use crate::controllers::orchestrator::update::keep_server;
 use crate::controllers::scheduler::{SchedulerCache, explain, find_deadlocked_updates};
 use crate::keys::key_ring::KeyRing;
 use crate::ownership;
@@ -376,6 +377,8 @@ fn updated_service(
         let id = ServiceId::from_bytes(ids::derive(state, &request.request_id, Kind::Service, &name));
         return Ok(revision::create(id, spec, now_ms));
     };
+    // A held service still has its previous restart policy.
+    let spec = keep_server(state, &with_deferred_settings(old), spec);
     let revised = revised(state, old, spec.clone(), now_ms).and_then(|mut new| {
         if !revisions::must_start(state, request, &new)
             || new.versions.last().map(|last| last.number) != old.versions.last().map(|last| last.number)

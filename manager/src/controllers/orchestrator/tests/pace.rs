@@ -250,16 +250,16 @@ fn run_without_passing(cluster: &mut TestCluster, instead: Option<TaskState>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// What the earlier tasks of the service have done is irrelevant.
+    /// What the earlier tasks of the service have done matters only if its spec has no job mode.
     #[test]
-    fn version_that_exits_before_its_check_passes_fails_unless_it_is_declared_a_job(
+    fn version_that_exits_before_its_check_passes_fails_unless_it_is_a_job(
         replicas in 1_u32..=3,
-        (is_check_in_image, once, is_job) in any::<(bool, bool, bool)>(),
+        (is_check_in_image, once, is_job) in any::<(bool, bool, Option<bool>)>(),
         condition in prop::sample::select(vec![RestartCondition::None, RestartCondition::OnFailure]),
         first in prop::sample::select(vec![TaskState::Running, TaskState::Starting, TaskState::Complete, TaskState::Failed]),
         has_passed: bool,
     ) {
-        let restart = Some(RestartPolicy { condition: condition.into(), once, is_job: Some(is_job), ..Default::default() });
+        let restart = Some(RestartPolicy { condition: condition.into(), once, is_job, ..Default::default() });
         let mut spec = ServiceSpec { restart, ..new_spec(replicas, true, UpdatePolicy::default()) };
         let mut cluster = TestCluster::new(3);
         set_feature_version(&mut cluster, 2);
@@ -277,6 +277,7 @@ proptest! {
             cluster.observe(task, first);
         }
 
+        let is_job = is_job.unwrap_or((is_check_in_image || once) && first != TaskState::Running);
         for (version, user) in [(2, "second"), (3, "third")] {
             cluster.now_ms += 1;
             cluster.revise(ServiceSpec { user: user.into(), ..spec.clone() });

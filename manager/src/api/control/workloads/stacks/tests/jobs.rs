@@ -5,7 +5,7 @@ use bulkhead_proto::wire::change::Change;
 use bulkhead_proto::wire::{
     Cluster, DeployStackRequest, HealthCheck, Image, ImageConfig, RevisionState, TaskState,
 };
-use bulkhead_raft::state::{IntoObject as _, State, StateObject as _, create, current_spec};
+use bulkhead_raft::state::{IntoObject as _, State, StateObject as _, create, current_spec, delete};
 
 use super::revisions::{observe, results, service, stack};
 use super::{commit, deploy, image, request, state, summarize};
@@ -216,6 +216,53 @@ fn job_that_has_succeeded_does_not_run_again_if_only_its_mode_changes() {
             }
         }
     }
+}
+
+/// A job that hangs has not passed the check of its image, and must be able to complete once it is fixed.
+#[test]
+fn service_without_a_job_mode_stays_a_server_once_it_has_passed_its_check() {
+    for observed in [TaskState::Running, TaskState::Starting, TaskState::Failed] {
+        let mut state = state([checked_image().into_object()]);
+        commit(&mut state, &lone_job(5, None, false));
+        observe(&mut state, 21, "shop_migrate", observed);
+        if observed == TaskState::Running {
+            let again = deploy(&state, &lone_job(6, None, false)).expect("valid");
+            assert_eq!(summarize(&again), [""; 0]);
+        }
+        for id in [7, 8] {
+            let mut file = lone_job(id, None, false);
+            file.services[0].user = id.to_string();
+            commit(&mut state, &file);
+            let must_stay_up = update::must_stay_up(&state, service(&state, "shop_migrate"));
+            assert_eq!(must_stay_up, observed == TaskState::Running, "{observed:?}");
+            let tasks = Vec::from_iter(state.tasks().map(delete));
+            testing::commit(&mut state, tasks);
+        }
+    }
+}
+
+#[test]
+fn server_without_a_job_mode_stays_one_if_its_deployment_is_repeated_while_it_waits() {
+    let file = |id, user: &str| {
+        let mut file = stack(id, "web:1");
+        file.services[1].restart = file.services[0].restart;
+        file.services[1].user = user.into();
+        file.services[0].user = user.into();
+        file
+    };
+    let mut state = state([checked_image().into_object()]);
+    commit(&mut state, &file(5, "first"));
+    observe(&mut state, 21, "shop_migrate", TaskState::Complete);
+    observe(&mut state, 22, "shop_app", TaskState::Running);
+    commit(&mut state, &file(6, "second"));
+    let app = service(&state, "shop_app");
+    assert!(app.is_held());
+    assert!(update::must_stay_up(
+        &state,
+        &deployment::with_deferred_settings(app)
+    ));
+    let again = deploy(&state, &file(7, "second")).expect("valid");
+    assert_eq!(summarize(&again), [""; 0]);
 }
 
 #[test]
