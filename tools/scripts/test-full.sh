@@ -10,6 +10,8 @@ cd "$(dirname "$0")/../.."
 SUITES=(test lint workflows upgrade rotation commands volumes chaos scenarios explore groups clouds interop docker-api tuf templates applications programs deployments wordpress ingress backups monitoring dashboard kernels differential nfs replication mutants fuzz compose compose-v2 hosts debian13 provider libvirt arm64 macos os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
+# As in test.sh. With another value, Cargo would compile the workspace again after `make test`.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 debug=$target/$(rustc -vV | sed -n 's/^host: //p')/debug
