@@ -241,7 +241,7 @@ async fn report_addresses(
 }
 
 async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
-    for note in update.changes.docker.notes() {
+    for note in update.changes.notes() {
         app.info(&note);
     }
     let mut connection = app.connect()?;

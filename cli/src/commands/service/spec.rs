@@ -11,7 +11,7 @@ use bulkhead_proto::wire::{
     ConfigReference, Constraint, Egress, IngressRoute, Label, NetworkMember, PublishedPort, RestartCondition,
     SecretReference, ServiceSpec, Upstream,
 };
-use bulkhead_proto::{constraint, limits, policy};
+use bulkhead_proto::{constraint, limits, policy, restart};
 use clap::{Args, Command};
 
 use super::docker_flags::UnsupportedDockerFlags;
@@ -143,6 +143,9 @@ pub(crate) struct ServiceSpecUpdateFlags {
     /// Number of replicas
     #[arg(long, value_parser = clap::value_parser!(u32).range(..=i64::from(limits::MAX_REPLICAS)))]
     replicas: Option<u32>,
+    /// Make the service a job, which is not restarted once it has succeeded, or a server. It stays replicated or global
+    #[arg(long, value_name = "replicated|global|job|global-job", value_parser = mode)]
+    mode: Option<ServiceModeArg>,
     /// Add or update an environment variable
     #[arg(long, value_name = "NAME=VALUE", value_parser = variable)]
     env_add: Vec<String>,
@@ -255,7 +258,7 @@ pub(crate) struct ServiceSpecUpdateFlags {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::egress)]
     egress_rm: Vec<Egress>,
     #[command(flatten)]
-    pub(super) docker: UnsupportedDockerFlags,
+    docker: UnsupportedDockerFlags,
     #[command(flatten)]
     names: UpdateServiceDnsFlags,
 }
@@ -265,6 +268,24 @@ pub(crate) struct ServiceSpecUpdateFlags {
 struct ServiceModeArg {
     global: bool,
     job: bool,
+}
+
+impl ServiceModeArg {
+    /// Stores in `spec` whether it is a job. Call it once the restart condition is set.
+    fn apply(self, spec: &mut ServiceSpec) {
+        let policy = spec.restart.get_or_insert_default();
+        if self.job && restart::condition(policy) == RestartCondition::Any {
+            policy.set_condition(RestartCondition::OnFailure);
+        }
+        policy.is_job = (restart::condition(policy) != RestartCondition::Any).then_some(self.job);
+    }
+
+    /// Returns a note if the mode overrides the restart condition in `settings`.
+    fn note(self, settings: &ServiceSettingsArgs) -> Option<String> {
+        (self.job && settings.restarts_always()).then(|| {
+            "a job that has succeeded is not restarted, so its restart condition is on-failure".to_owned()
+        })
+    }
 }
 
 fn mode(text: &str) -> Result<ServiceModeArg, String> {
@@ -290,10 +311,7 @@ impl CreateServiceArgs {
             let flag = word.split('=').next().unwrap_or(word);
             format!("{flag} follows the image, so it is passed to the task; put flags for the service before the image")
         });
-        let overridden =
-            (self.mode.is_some_and(|mode| mode.job) && self.settings.restarts_always()).then(|| {
-                "a job that has succeeded is not restarted, so its restart condition is on-failure".to_owned()
-            });
+        let overridden = self.mode.and_then(|mode| mode.note(&self.settings));
         misplaced
             .into_iter()
             .chain(overridden)
@@ -337,11 +355,7 @@ impl CreateServiceArgs {
         set_variables(&mut spec, &self.env);
         self.settings.apply(&mut spec);
         if mode.job {
-            let restart = spec.restart.get_or_insert_default();
-            restart.is_job = Some(true);
-            if restart.condition() != RestartCondition::None {
-                restart.set_condition(RestartCondition::OnFailure);
-            }
+            mode.apply(&mut spec);
         }
         self.names.apply(&mut spec);
         for mount in [self.volume, self.tmpfs, self.mount, self.device].concat() {
@@ -352,6 +366,33 @@ impl CreateServiceArgs {
 }
 
 impl ServiceSpecUpdateFlags {
+    /// Returns notes about flags that will not have the effect that the user may expect.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let overridden = self.mode.and_then(|mode| mode.note(&self.settings));
+        overridden.into_iter().chain(self.docker.notes()).collect()
+    }
+
+    fn change_mode(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
+        let Some(mode) = self.mode else { return Ok(()) };
+        let (reason, help) = match (spec.global, mode.global) {
+            (true, false) => ("the service is global", "use global or global-job"),
+            (false, true) => ("the service is replicated", "use replicated or job"),
+            _ if !mode.job && spec.job.is_some() => (
+                "a job from Docker's API stays a job",
+                "remove it, and create a server",
+            ),
+            _ if !mode.job && spec.schedule.is_some() => (
+                "a service with a schedule is a job",
+                "remove the schedule with --schedule ''",
+            ),
+            _ => {
+                mode.apply(spec);
+                return Ok(());
+            }
+        };
+        Err(CliError::new(Code::BadField, "--mode", reason, help))
+    }
+
     /// Returns the client services that were removed from `--allow-from` but can still connect, because the
     /// service's policy has a permission for them.
     pub(super) fn still_permitted(&self, spec: &ServiceSpec) -> impl Iterator<Item = &String> {
@@ -374,6 +415,7 @@ impl ServiceSpecUpdateFlags {
         spec.allow_exec = self.allow_exec.unwrap_or(spec.allow_exec);
         self.remove_settings(spec)?;
         self.settings.apply(spec);
+        self.change_mode(spec)?;
         add(&mut spec.spread, &self.placement_pref_add);
 
         let is_variable = |entry: &String, name: &String| variable_name(entry) == name;

@@ -7,7 +7,7 @@ use bulkhead_proto::object::{current_spec, rollback_target};
 use bulkhead_proto::wire::{Config, Kind, Secret, Service, ServiceSpec, Task};
 use bulkhead_raft::state::{ObjectKey, State};
 
-use super::{deployment, revision, update};
+use super::{deployment, revision};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::is_update_fallible;
 
@@ -150,9 +150,7 @@ fn with_new_value(
     // Retry a paused update only once, with the new value. Revising with an unchanged spec would retry it
     // again.
     let spec_changed = Some(&spec) != current_spec(service);
-    if spec_changed
-        && let Ok(revised) = revision::revise(&updated, update::keep_server(state, service, spec), now_ms)
-    {
+    if spec_changed && let Ok(revised) = revision::revise(&updated, spec, now_ms) {
         updated = revised;
         // A failure with the new value is not one of the deployment before it.
         deployment::end_monitoring(&mut updated);
@@ -191,6 +189,7 @@ mod tests {
     use bulkhead_raft::state::{create, replace};
 
     use super::*;
+    use crate::controllers::orchestrator::update;
     use crate::testing;
 
     fn commit(state: &mut State, changes: Vec<Change>) {

@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
     self, DependencyState, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState,
 };
@@ -264,6 +263,16 @@ pub(super) fn plan(
         .peekable();
     let has_outdated = outdated.peek().is_some();
     if in_progress == 0 && !has_unproved && !has_outdated {
+        // Once the update has ended, a failed replica that exits with 0 would count as a job that has succeeded.
+        if let Some(reason) = failures.first()
+            && stays_up_only_while_updated(monitor.state, service)
+        {
+            update.status = Some(wire::UpdateStatus {
+                is_rollback: before.is_rollback,
+                ..status(UpdateState::Paused, (*reason).clone(), now_ms)
+            });
+            return update;
+        }
         let ended = update.status.insert(match before.is_rollback {
             true => wire::UpdateStatus {
                 is_rollback: true,
@@ -382,14 +391,24 @@ pub(crate) fn delay_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64
 
 /// Returns whether `spec` is that of a server, unless another service waits for its completion. A service with a port, a route
 /// or a health check, even that of its image, is one unless it has a job mode or a schedule.
+///
+/// A spec that does not say whether it has a job mode, as in release 0.1, is one only if that is [evident](is_evident_server).
+/// An update to it [must stay up](must_stay_up) all the same.
 pub(crate) fn is_server(state: &State, spec: &wire::ServiceSpec) -> bool {
-    let restart = spec.restart.unwrap_or_default();
-    match restart.is_job {
-        _ if restart::condition(&restart) == RestartCondition::Any => true,
-        Some(_) => may_be_server(state, spec),
-        // Its job mode may be unknown, and a job often shares the image of a server.
-        None => can_overlap_when_moved(spec),
-    }
+    let has_mode = spec.restart.is_some_and(|policy| policy.is_job.is_some());
+    is_evident_server(spec) || (has_mode && may_be_server(state, spec))
+}
+
+/// Returns whether `spec` is that of a server even if its job mode is unknown. The check of its image does not show that, because a job
+/// often shares the image of a server.
+pub(crate) fn is_evident_server(spec: &wire::ServiceSpec) -> bool {
+    restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any
+        || can_overlap_when_moved(spec)
+}
+
+/// Returns whether `spec` has a job mode and no schedule, so that an update to it runs the job.
+pub(crate) fn is_one_time_job(spec: &wire::ServiceSpec) -> bool {
+    restart::has_job_mode(spec) && spec.schedule.is_none()
 }
 
 fn may_be_server(state: &State, spec: &wire::ServiceSpec) -> bool {
@@ -397,40 +416,27 @@ fn may_be_server(state: &State, spec: &wire::ServiceSpec) -> bool {
         && (!spec.ports.is_empty() || !spec.ingress.is_empty() || has_health_check(state, spec))
 }
 
-/// Completes `spec`, the next one of `service`, if it does not say whether it has a job mode, as in release 0.1. A server then stays
-/// one. So does a service that could be a job, if the new spec replaces a running task, which has passed any health check.
-pub(crate) fn keep_server(
-    state: &State,
-    service: &wire::Service,
-    mut spec: wire::ServiceSpec,
-) -> wire::ServiceSpec {
-    let is_unknown = |policy: wire::RestartPolicy| {
-        policy.is_job.is_none() && restart::condition(&policy) != RestartCondition::Any
-    };
-    if spec.restart.is_some_and(is_unknown)
-        && GatedFeature::JobModes.is_enabled(feature_version(state))
-        && let Some(current) = current_spec(service).filter(|current| may_be_server(state, current))
-        && (current.restart.is_some_and(|policy| policy.is_job.is_some())
-            || (task_template(current) != task_template(&spec)
-                && replica_tasks(state, service).any(|task| task.state() == TaskState::Running)))
-    {
-        spec.restart.get_or_insert_default().is_job = Some(false);
-    }
-    spec
-}
-
 /// Returns whether the service's tasks fail even if they exit with 0. A job that another service waits for may share the health
 /// check of its application. The time is linear in the number of services.
 pub(crate) fn must_stay_up(state: &State, service: &wire::Service) -> bool {
-    let Some(spec) = current_spec(service).filter(|spec| is_server(state, spec)) else {
+    let latest = service.versions.last().map(|version| version.number);
+    let has_unfinished_update =
+        latest > Some(1) && (is_active(service) || service.update_state() == UpdateState::Paused);
+    let Some(spec) = current_spec(service)
+        .filter(|spec| is_server(state, spec) || (has_unfinished_update && may_be_server(state, spec)))
+    else {
         return false;
     };
-    let latest = service.versions.last().map(|version| version.number);
     // A rollback can remove the dependency on a job that still runs.
     let was_awaited = |part: &wire::StackRevision| part.is_job && Some(part.spec_version) == latest;
     restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any
         || !(service.revisions.last().is_some_and(was_awaited)
             || is_awaited(state.services().filter_map(current_spec), &spec.name))
+}
+
+/// Returns whether the service has no stored job mode, and [must stay up](must_stay_up) only because its update is unfinished.
+fn stays_up_only_while_updated(state: &State, service: &wire::Service) -> bool {
+    current_spec(service).is_some_and(|spec| !is_server(state, spec)) && must_stay_up(state, service)
 }
 
 /// Returns the number of replicas whose latest task has completed, or 0 if the service's tasks do not run to completion.

@@ -135,6 +135,32 @@ fn docker_flags_that_behave_differently_in_bulkhead_print_a_note() {
 }
 
 #[test]
+fn update_makes_a_service_a_job_or_a_server_but_never_global() {
+    use RestartCondition::{Any, None as Never, OnFailure};
+    for (before, line, expected) in [
+        ("", "--mode job", Ok((OnFailure, Some(true)))),
+        ("", "--mode replicated", Ok((Any, None))),
+        ("--restart-condition none", "--mode job", Ok((Never, Some(true)))),
+        ("--mode job", "--mode replicated", Ok((OnFailure, Some(false)))),
+        ("--mode job", "--force", Ok((OnFailure, Some(true)))),
+        ("--mode global", "--mode global-job", Ok((OnFailure, Some(true)))),
+        ("--mode global", "--mode job", Err("is global")),
+        ("", "--mode global", Err("is replicated")),
+        ("--schedule @daily", "--mode replicated", Err("schedule")),
+    ] {
+        let before = created(&format!("--name web {before} web:1")).expect(before);
+        match (updated(&before, line), expected) {
+            (Ok(spec), Ok(expected)) => {
+                let policy = spec.restart.expect("a policy");
+                assert_eq!((restart::condition(&policy), policy.is_job), expected, "{line}");
+            }
+            (Err(error), Err(expected)) => assert!(error.contains(expected), "{line}: {error}"),
+            (found, _) => panic!("{line}: {found:?}"),
+        }
+    }
+}
+
+#[test]
 fn endpoint_mode_is_vip_or_dnsrr() {
     for (mode, expected) in [("vip", false), ("dnsrr", true)] {
         let spec = created(&format!("--name web --endpoint-mode {mode} web:1")).expect(mode);

@@ -12,9 +12,9 @@ use bulkhead_proto::port::find_port_conflict;
 use bulkhead_proto::port::format_url_host;
 use bulkhead_proto::wire::{
     Availability, Config, CreateServiceRequest, Image, ListItem, Network, Node, PublishedPort, Registry,
-    Secret, Service, ServiceSpec, Task, UpdateServiceRequest, Webhook,
+    RestartCondition, Secret, Service, ServiceSpec, Task, UpdateServiceRequest, Webhook,
 };
-use bulkhead_proto::{Code, ServiceId, limits, status_error};
+use bulkhead_proto::{Code, ServiceId, limits, restart, status_error};
 use bulkhead_raft::state::State;
 use prost::Message as _;
 use tonic::Status;
@@ -27,7 +27,7 @@ use crate::api::control::images::check_digest_in_name;
 use crate::api::control::object::{StateObject, current_spec, find, label};
 use crate::api::control::storage::backup_jobs;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
-use crate::controllers::orchestrator::update::{completed_replicas, keep_server};
+use crate::controllers::orchestrator::update::{completed_replicas, is_server};
 use crate::ownership::assigned_ports;
 use crate::queries::is_on_down_node;
 use crate::status_error::failed_precondition;
@@ -62,6 +62,10 @@ pub(crate) fn update(
         return Err(conflict_error(&format!("service {}", label(service))));
     }
     let spec = resolve_one(state, request.spec.as_ref(), current_spec(service))?;
+    let is_job = request.spec.as_ref().and_then(|spec| spec.restart?.is_job);
+    if is_job == Some(true) {
+        GatedFeature::JobModes.require(crate::queries::feature_version(state))?;
+    }
     if let Some(current) = current_spec(service).filter(|_| request.is_rollback) {
         crate::volumes::check_rollback(state, current, &spec)?;
     }
@@ -72,6 +76,8 @@ pub(crate) fn update(
     })?;
     if request.is_rollback {
         mark_rollback(state, service, &mut new);
+    } else {
+        super::stacks::check_job_mode(state, service, &new, is_job)?;
     }
     if new.versions != service.versions {
         super::stacks::leave_deployment(state, service, &mut new)?;
@@ -103,7 +109,6 @@ pub(crate) fn revised(
     spec: ServiceSpec,
     now_ms: i64,
 ) -> Result<Service, ServiceRevisionError> {
-    let spec = keep_server(state, service, spec);
     let needs_version = current_spec(service).is_some_and(|current| current.priority != spec.priority)
         && !GatedFeature::PriorityInPlace.is_enabled(crate::queries::feature_version(state));
     let revise = |service: &Service| {
@@ -248,10 +253,16 @@ pub(crate) fn resolve(
     if !GatedFeature::StoredPullPolicy.is_enabled(feature_version) {
         spec.pull_policy.clear();
     }
-    if let Some(restart) = &mut spec.restart
-        && !GatedFeature::JobModes.is_enabled(feature_version)
-    {
-        restart.is_job = None;
+    if let Some(policy) = &mut spec.restart {
+        if !GatedFeature::JobModes.is_enabled(feature_version) {
+            policy.is_job = None;
+        } else if policy.is_job.is_none() && restart::condition(policy) != RestartCondition::Any {
+            // The CLI of release 0.1 sends no mode. A server stays one, but the request may be meant to end a job mode.
+            let server = current.filter(|old| is_server(state, old));
+            policy.is_job = server
+                .and_then(|old| old.restart?.is_job)
+                .filter(|is_job| !is_job);
+        }
     }
     with.collect(gate_docker_settings(&mut spec, feature_version))?;
     for member in &mut spec.networks {

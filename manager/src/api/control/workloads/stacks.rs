@@ -16,12 +16,12 @@ use bulkhead_proto::wire::{
     Config, DeployStackRequest, DeployStackResponse, Kind, Meta, Secret, Service, ServiceSpec, StackChange,
     StackObjectChange, StackProblem,
 };
-use bulkhead_proto::{Code, HINT_KEY, ServiceId, limits, selector, status_error};
+use bulkhead_proto::{Code, HINT_KEY, ServiceId, limits, restart, selector, status_error};
 use bulkhead_raft::state::{State, create, replace};
 use prost::Message as _;
 use tonic::Status;
 
-pub(super) use self::revisions::leave_deployment;
+pub(super) use self::revisions::{check_job_mode, leave_deployment};
 use super::dependencies;
 use super::services::{self, ServiceSpecResolutionContext, check_port_conflicts, in_use, revised};
 use crate::api::control::access::stack_limits;
@@ -33,7 +33,7 @@ use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::controllers::orchestrator::deployment::with_deferred_settings;
 use crate::controllers::orchestrator::revision;
-use crate::controllers::orchestrator::update::keep_server;
+use crate::controllers::orchestrator::update::is_awaited;
 use crate::controllers::scheduler::{SchedulerCache, explain, find_deadlocked_updates};
 use crate::keys::key_ring::KeyRing;
 use crate::ownership;
@@ -310,6 +310,14 @@ fn plan_services<'a>(
             .clone()
             .map(|spec| updated_service(state, request, old, spec, context.now_ms));
         let new = with.collect(new.transpose())?.flatten();
+        if let Some((old, new)) = old.zip(new.as_ref())
+            && request.rollback_to == 0
+            && !is_awaited(&request.services, &requested.name)
+        {
+            // A file without a job mode may be one for release 0.1, so it does not declare a server here.
+            let is_job = restart::has_job_mode(&requested).then_some(true);
+            with.collect(check_job_mode(state, old, new, is_job))?;
+        }
         // The scheduler's explanation must not describe a volume or a port of another stack.
         let check_ownership = |new: Service| {
             let change = if old.is_some() {
@@ -377,8 +385,6 @@ fn updated_service(
         let id = ServiceId::from_bytes(ids::derive(state, &request.request_id, Kind::Service, &name));
         return Ok(revision::create(id, spec, now_ms));
     };
-    // A held service still has its previous restart policy.
-    let spec = keep_server(state, &with_deferred_settings(old), spec);
     let revised = revised(state, old, spec.clone(), now_ms).and_then(|mut new| {
         if !revisions::must_start(state, request, &new)
             || new.versions.last().map(|last| last.number) != old.versions.last().map(|last| last.number)

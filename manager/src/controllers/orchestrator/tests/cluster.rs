@@ -13,7 +13,7 @@ use prost::Message as _;
 use super::super::{outage, plan, revision, task};
 use crate::controllers::leader::{WorkQueue, pack};
 use crate::controllers::orchestrator::ReplicaSlotsToReconcile;
-use crate::controllers::orchestrator::update::{ResponseCheck, keep_server};
+use crate::controllers::orchestrator::update::ResponseCheck;
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, written};
 use crate::queries::spec_of;
@@ -254,7 +254,6 @@ impl TestCluster {
 
     pub(super) fn revise(&mut self, spec: wire::ServiceSpec) {
         let service = self.service().expect("the service is there");
-        let spec = keep_server(&self.state, &service, spec);
         if let Ok(revised) = revision::revise(&service, spec, self.now_ms) {
             self.commit(|step| step.replace(revised));
         }

@@ -12,6 +12,7 @@ use proptest::prelude::*;
 use super::cluster::{SERVICE, TestCluster, update_state};
 use crate::controllers::leader::WorkQueue;
 use crate::controllers::orchestrator::revision;
+use crate::controllers::orchestrator::update::completed_replicas;
 
 const MONITOR_MS: i64 = 5_000;
 
@@ -250,19 +251,22 @@ fn run_without_passing(cluster: &mut TestCluster, instead: Option<TaskState>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// What the earlier tasks of the service have done matters only if its spec has no job mode.
+    /// Neither the feature version nor what the earlier tasks of the service have done matters.
     #[test]
-    fn version_that_exits_before_its_check_passes_fails_unless_it_is_a_job(
+    fn version_that_exits_before_its_check_passes_fails_unless_it_is_declared_a_job(
         replicas in 1_u32..=3,
         (is_check_in_image, once, is_job) in any::<(bool, bool, Option<bool>)>(),
         condition in prop::sample::select(vec![RestartCondition::None, RestartCondition::OnFailure]),
         first in prop::sample::select(vec![TaskState::Running, TaskState::Starting, TaskState::Complete, TaskState::Failed]),
-        has_passed: bool,
+        (has_passed, continues, crashes_first) in any::<(bool, bool, bool)>(),
+        feature_version in 1_u32..=2,
     ) {
+        let is_job = is_job.filter(|_| feature_version == 2);
+        let failure_action = if continues { FailureAction::Continue } else { FailureAction::Unspecified }.into();
         let restart = Some(RestartPolicy { condition: condition.into(), once, is_job, ..Default::default() });
-        let mut spec = ServiceSpec { restart, ..new_spec(replicas, true, UpdatePolicy::default()) };
+        let mut spec = ServiceSpec { restart, ..new_spec(replicas, true, UpdatePolicy { failure_action, ..Default::default() }) };
         let mut cluster = TestCluster::new(3);
-        set_feature_version(&mut cluster, 2);
+        set_feature_version(&mut cluster, feature_version);
         if is_check_in_image {
             spec.image_id = vec![0x1A; 16];
             let config = Some(ImageConfig { health: spec.health.take(), ..Default::default() });
@@ -277,17 +281,23 @@ proptest! {
             cluster.observe(task, first);
         }
 
-        let is_job = is_job.unwrap_or((is_check_in_image || once) && first != TaskState::Running);
+        let is_job = is_job == Some(true);
         for (version, user) in [(2, "second"), (3, "third")] {
             cluster.now_ms += 1;
             cluster.revise(ServiceSpec { user: user.into(), ..spec.clone() });
+            if crashes_first && continues && !is_job && condition == RestartCondition::OnFailure {
+                run_without_passing(&mut cluster, Some(TaskState::Failed));
+                cluster.now_ms += 60_000;
+            }
             run_without_passing(&mut cluster, Some(TaskState::Complete));
             let replaced = count_slots(&cluster, |task| task.spec_version == version);
-            let expected = match is_job {
-                true => (Some(UpdateState::Completed), replicas as usize),
-                false => (Some(UpdateState::Paused), 1),
-            };
-            prop_assert_eq!((update_state(&cluster), replaced), expected);
+            let service = cluster.service().expect("the service is there");
+            prop_assert_eq!(completed_replicas(&cluster.state, &service), if is_job { replicas } else { 0 });
+            prop_assert_eq!(replaced, if is_job || continues { replicas as usize } else { 1 });
+            if is_job || !continues {
+                let expected = if is_job { UpdateState::Completed } else { UpdateState::Paused };
+                prop_assert_eq!(update_state(&cluster), Some(expected));
+            }
         }
     }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::restart;
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
     DeployStackRequest, Image, RevisionState, Service, ServiceSpec, StackChange, StackRevision, Task,
@@ -22,10 +21,13 @@ use crate::api::control::workloads::node_requirements::with_replicas;
 use crate::api::control::workloads::services::mark_rollback;
 use crate::controllers::orchestrator::deployment::{end_monitoring, with_deferred_settings};
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
-use crate::controllers::orchestrator::update::{is_awaited, is_server};
+use crate::controllers::orchestrator::update::{
+    is_awaited, is_evident_server, is_one_time_job, is_server, must_stay_up,
+};
 use crate::health::replica::Replica;
 use crate::images::{ImageRegistry, parse_digest};
 use crate::queries::{claims, feature_version, port_claims, replica_tasks};
+use crate::status_error::failed_precondition;
 
 /// Maximum number of pruned services that a revision names. Each service of the deployment stores the list.
 const MAX_PRUNED_NAMES: usize = 3;
@@ -51,6 +53,58 @@ fn is_finished_job(state: &State, service: &Service) -> bool {
     is_complete
         && current_spec(service)
             .is_some_and(|spec| !is_server(state, spec) && states.len() == spec.replicas as usize)
+        && !must_stay_up(state, service)
+}
+
+/// Rejects the update from `old` to `new` if a missing job mode would decide its result: it would run what seems to be a job and then
+/// fail, or replace no task and so prove nothing. `is_job` is the mode that the request declares, which feature version 1 drops.
+pub(crate) fn check_job_mode(
+    state: &State,
+    old: &Service,
+    new: &Service,
+    is_job: Option<bool>,
+) -> Result<(), Status> {
+    let newest = |service: &Service| service.versions.last().map(|version| version.number);
+    let Some(spec) = current_spec(new)
+        .filter(|spec| newest(old) != newest(new) && !is_evident_server(spec) && must_stay_up(state, new))
+    else {
+        return Ok(());
+    };
+    let lacks_mode = |service| {
+        current_spec(service)
+            .and_then(|spec| spec.restart?.is_job)
+            .is_none()
+    };
+    let stores_modes = GatedFeature::JobModes.require(feature_version(state));
+    let is_in_doubt = is_job.unwrap_or_else(|| {
+        ((lacks_mode(old) || lacks_mode(new)) && is_finished_job(state, old))
+            || (lacks_mode(new) && spec.replicas == 0 && stores_modes.is_ok())
+    });
+    if !is_in_doubt {
+        return Ok(());
+    }
+    let name = &spec.name;
+    let why = format!(
+        "service {name} could be a job or a server: it has no stored job mode, but a port or a health check, which can be that of its image"
+    );
+    Err(match stores_modes {
+        Ok(()) => failed_precondition(
+            Code::Invalid,
+            why,
+            format!(
+                "use the CLI of release 0.2 or later, and first run `bulkhead service update {name}` with `--mode job` or `--mode replicated`; \
+                 a job also needs the mode replicated-job in its stack file"
+            ),
+        ),
+        Err(error) => Code::Unsupported.to_status(
+            why,
+            format!(
+                "for a job, disable the check, or store its mode: {}; to start a server, run `bulkhead service update {name} \
+                 --mode replicated --force`",
+                error.hint()
+            ),
+        ),
+    })
 }
 
 /// Keeps a job that has succeeded from becoming a server, and so from running again, until its task template changes.
@@ -171,7 +225,6 @@ pub(super) fn open<'a>(
         let secrets = spec.secrets.iter().map(|secret| secret.secret_id.clone());
         let secrets = secrets.chain(spec.certificate_ids().into_iter().map(<[u8]>::to_vec));
         let configs = spec.configs.iter().map(|config| config.config_id.clone());
-        let is_declared_job = restart::has_job_mode(spec) && spec.schedule.is_none();
         let part = StackRevision {
             number: number + 1,
             user: context.access.name().to_owned(),
@@ -191,7 +244,7 @@ pub(super) fn open<'a>(
             is_job: is_awaited(&request.services, &spec.name)
                 || (is_pruned && unfinished.is_some_and(|part| part.is_job))
                 || (!is_server(state, spec)
-                    && (is_declared_job || old.is_some_and(|old| is_finished_job(state, old)))),
+                    && (is_one_time_job(spec) || old.is_some_and(|old| is_finished_job(state, old)))),
             spec_version: new.versions.last().map_or(0, |version| version.number),
             index: state.index(),
             value_ids: secrets.chain(configs).collect(),

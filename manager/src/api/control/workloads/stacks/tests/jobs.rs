@@ -4,13 +4,15 @@ use bulkhead_proto::Code;
 use bulkhead_proto::wire::change::Change;
 use bulkhead_proto::wire::{
     Cluster, DeployStackRequest, HealthCheck, Image, ImageConfig, RevisionState, TaskState,
+    UpdateServiceRequest, UpdateState,
 };
-use bulkhead_raft::state::{IntoObject as _, State, StateObject as _, create, current_spec, delete};
+use bulkhead_raft::state::{IntoObject as _, State, StateObject as _, create, current_spec, replace};
 
 use super::revisions::{observe, results, service, stack};
 use super::{commit, deploy, image, request, state, summarize};
-use crate::api::control::testing::assert_error;
-use crate::controllers::orchestrator::{deployment, one_off, update};
+use crate::api::control::testing::{apply_plan, assert_error};
+use crate::api::control::workloads::services;
+use crate::controllers::orchestrator::{deployment, one_off, revision, update};
 use crate::plan::ControllerPlan;
 use crate::testing;
 
@@ -184,14 +186,19 @@ fn lone_job(id: u8, is_job: Option<bool>, once: bool) -> DeployStackRequest {
     file
 }
 
-#[test]
-fn job_mode_is_dropped_at_feature_version_1() {
+/// Returns a cluster that has [`checked_image`].
+fn state_at(feature_version: u32) -> State {
     let cluster = Cluster {
         root_certificate: b"a root".to_vec(),
-        feature_version: 1,
+        feature_version,
         ..testing::cluster_of(&testing::ring(1), [0xC1; 16], 0)
     };
-    let mut state = testing::state([create(cluster), create(checked_image())]);
+    testing::state([create(cluster), create(checked_image())])
+}
+
+#[test]
+fn job_mode_is_dropped_at_feature_version_1() {
+    let mut state = state_at(1);
     commit(&mut state, &lone_job(5, Some(true), false));
     observe(&mut state, 21, "shop_migrate", TaskState::Complete);
     let again = deploy(&state, &lone_job(6, Some(true), false)).expect("valid");
@@ -218,26 +225,108 @@ fn job_that_has_succeeded_does_not_run_again_if_only_its_mode_changes() {
     }
 }
 
-/// A job that hangs has not passed the check of its image, and must be able to complete once it is fixed.
 #[test]
-fn service_without_a_job_mode_stays_a_server_once_it_has_passed_its_check() {
-    for observed in [TaskState::Running, TaskState::Starting, TaskState::Failed] {
+fn change_without_a_job_mode_must_stay_up_and_is_rejected_for_what_looks_like_a_job() {
+    let modes = [None, Some(true), Some(false)];
+    for (feature_version, is_job) in [1, 2]
+        .into_iter()
+        .flat_map(|version| modes.map(|mode| (version, mode)))
+    {
+        for observed in [
+            TaskState::Running,
+            TaskState::Starting,
+            TaskState::Failed,
+            TaskState::Complete,
+        ] {
+            let mut state = state_at(feature_version);
+            commit(&mut state, &lone_job(5, None, false));
+            observe(&mut state, 21, "shop_migrate", observed);
+            let mut file = lone_job(6, is_job, false);
+            file.services[0].user = "other".into();
+            let update = UpdateServiceRequest {
+                request_id: file.request_id.clone(),
+                selector: "shop_migrate".into(),
+                version: service(&state, "shop_migrate").version(),
+                spec: Some(file.services[0].clone()),
+                ..Default::default()
+            };
+            let rollback = UpdateServiceRequest {
+                is_rollback: true,
+                ..update.clone()
+            };
+            assert!(is_job.is_some() || services::update(&state, &rollback, 7).is_ok());
+            // A stack file cannot declare a server.
+            let in_file = is_job.filter(|is_job| *is_job);
+            let plans = [
+                (deploy(&state, &file).map(|deployment| deployment.plan), in_file),
+                (services::update(&state, &update, 7), is_job),
+            ];
+            for (plan, declared) in plans {
+                let case = format!("{feature_version} {is_job:?} {observed:?}");
+                match (declared, feature_version, observed) {
+                    (Some(true), 1, _) | (None, 1, TaskState::Complete) => {
+                        let status = plan.expect_err(&case);
+                        assert_error(&status, Code::Unsupported, "job mode", "--feature-version 2");
+                    }
+                    (None, _, TaskState::Complete) => {
+                        let status = plan.expect_err(&case);
+                        assert_error(&status, Code::Invalid, "a job or a server", "--mode job");
+                    }
+                    _ => {
+                        let mut state = state.clone();
+                        apply_plan(&mut state, &file.request_id, plan.expect(&case));
+                        let must_stay_up = update::must_stay_up(&state, service(&state, "shop_migrate"));
+                        assert_eq!(must_stay_up, is_job != Some(true), "{case}");
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn request_without_a_job_mode_keeps_a_server_one_but_not_a_job() {
+    for is_job in [false, true] {
         let mut state = state([checked_image().into_object()]);
-        commit(&mut state, &lone_job(5, None, false));
-        observe(&mut state, 21, "shop_migrate", observed);
-        if observed == TaskState::Running {
-            let again = deploy(&state, &lone_job(6, None, false)).expect("valid");
-            assert_eq!(summarize(&again), [""; 0]);
-        }
-        for id in [7, 8] {
-            let mut file = lone_job(id, None, false);
-            file.services[0].user = id.to_string();
-            commit(&mut state, &file);
-            let must_stay_up = update::must_stay_up(&state, service(&state, "shop_migrate"));
-            assert_eq!(must_stay_up, observed == TaskState::Running, "{observed:?}");
-            let tasks = Vec::from_iter(state.tasks().map(delete));
-            testing::commit(&mut state, tasks);
-        }
+        commit(&mut state, &lone_job(5, Some(is_job), false));
+        commit(&mut state, &lone_job(6, None, false));
+        let stored = current_spec(service(&state, "shop_migrate")).expect("a spec");
+        assert_eq!(
+            stored.restart.expect("a policy").is_job,
+            (!is_job).then_some(false)
+        );
+    }
+}
+
+/// The update would end at once, and the exits after the next scaling would count as completions.
+#[test]
+fn change_without_replicas_needs_a_job_mode() {
+    let mut state = state([checked_image().into_object()]);
+    commit(&mut state, &lone_job(5, None, false));
+    for is_job in [None, Some(false), Some(true)] {
+        let mut file = lone_job(6, is_job, false);
+        (file.services[0].user, file.services[0].replicas) = ("other".into(), 0);
+        assert_eq!(deploy(&state, &file).is_ok(), is_job.is_some());
+    }
+}
+
+#[test]
+fn service_whose_update_has_failed_by_an_exit_with_0_is_no_finished_job() {
+    let mut state = state([checked_image().into_object()]);
+    commit(&mut state, &lone_job(5, None, false));
+    observe(&mut state, 21, "shop_migrate", TaskState::Complete);
+    let old = service(&state, "shop_migrate");
+    let spec = current_spec(old).expect("a spec").clone();
+    let mut paused = revision::add_version(old.clone(), spec, 8).expect("has room");
+    paused
+        .update
+        .get_or_insert_default()
+        .set_state(UpdateState::Paused);
+    testing::commit(&mut state, vec![replace(paused)]);
+    for is_job in [None, Some(false)] {
+        let mut state = state.clone();
+        commit(&mut state, &lone_job(6, is_job, false));
+        assert!(update::must_stay_up(&state, service(&state, "shop_migrate")));
     }
 }
 
