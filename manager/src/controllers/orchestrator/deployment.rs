@@ -539,6 +539,16 @@ pub(crate) fn unready_dependency<'a>(
     })
 }
 
+/// Returns whether the service is a job in this deployment, or had completed as one before it. A rollback must not run that job again.
+fn involves_job(state: &State, service: &Service, part: &StackRevision) -> bool {
+    let has_completed = || {
+        let earlier = replica_tasks(state, service).filter(|task| task.spec_version < part.spec_version);
+        let last = earlier.max_by_key(|task| (task.spec_version, task.attempt));
+        last.is_some_and(|task| task.state() == TaskState::Complete)
+    };
+    part.is_job || (part.previous.as_ref().is_some_and(update::is_one_time_job) && has_completed())
+}
+
 /// A service of a failed deployment.
 struct FailedMember<'a> {
     service: &'a Service,
@@ -564,7 +574,10 @@ fn give_up<'a>(
     now_ms: i64,
 ) -> Vec<(&'a Service, Service)> {
     let mut failed = Vec::from_iter(members.iter().map(|&(service, part)| {
-        let previous = part.previous.as_ref().filter(|_| part.is_held || !part.is_job);
+        let previous = part
+            .previous
+            .as_ref()
+            .filter(|_| part.is_held || !involves_job(state, service, part));
         FailedMember {
             service,
             is_added: part.previous.is_none(),
@@ -753,11 +766,12 @@ fn restore(
         return Ok(new);
     }
     // An update would run a finished job again.
-    let update_state = if part.is_job && !replica_tasks(state, service).any(Task::is_live) {
-        UpdateState::RolledBack
-    } else {
-        UpdateState::Updating
-    };
+    let update_state =
+        if involves_job(state, service, part) && !replica_tasks(state, service).any(Task::is_live) {
+            UpdateState::RolledBack
+        } else {
+            UpdateState::Updating
+        };
     new.update = Some(UpdateStatus {
         state: update_state.into(),
         message: message.to_owned(),

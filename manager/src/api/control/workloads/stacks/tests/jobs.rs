@@ -311,6 +311,30 @@ fn change_without_replicas_needs_a_job_mode() {
 }
 
 #[test]
+fn failed_deployment_that_has_made_a_job_a_server_returns_to_it_unless_it_had_completed() {
+    for (before, result, versions) in [
+        (TaskState::Complete, RevisionState::Failed, 2),
+        (TaskState::Running, RevisionState::RolledBack, 3),
+    ] {
+        let mut state = state([checked_image().into_object()]);
+        commit(&mut state, &lone_job(5, Some(true), false));
+        observe(&mut state, 21, "shop_migrate", before);
+        let mut file = lone_job(6, Some(false), false);
+        file.services[0].user = "other".into();
+        commit(&mut state, &file);
+        let mut paused = service(&state, "shop_migrate").clone();
+        paused
+            .update
+            .get_or_insert_default()
+            .set_state(UpdateState::Paused);
+        testing::commit(&mut state, vec![replace(paused)]);
+        observe(&mut state, 22, "shop_migrate", before);
+        assert_eq!(results(&state, "shop_migrate").last(), Some(&result));
+        assert_eq!(service(&state, "shop_migrate").versions.len(), versions);
+    }
+}
+
+#[test]
 fn service_whose_update_has_failed_by_an_exit_with_0_is_no_finished_job() {
     let mut state = state([checked_image().into_object()]);
     commit(&mut state, &lone_job(5, None, false));
