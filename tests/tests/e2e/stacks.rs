@@ -345,6 +345,39 @@ fn copy_of_an_interrupted_deployment_is_provisional_until_the_next_one_is_commit
 }
 
 #[test]
+fn copy_of_a_local_directory_briefly_waits_for_a_node() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    let directory = cluster.directory();
+    let file = r#"services: {db: {image: "web:1", volumes: ["./data:/data"]}}"#;
+    std::fs::write(directory.join("shop.yml"), file).expect("written");
+    std::fs::create_dir(directory.join("data")).expect("created");
+    std::fs::write(directory.join("data/kept"), "seed\n").expect("written");
+    cluster.ok("node pause worker-1");
+    cluster
+        .run("stack deploy -c shop.yml shop")
+        .assert_error(2, "BH-E0066")
+        .assert_contains("no node was found");
+
+    let progress_path = directory.join("progress");
+    let progress = || std::fs::read_to_string(&progress_path).expect("readable");
+    let mut deployment = cluster
+        .command("stack deploy -c shop.yml shop")
+        .stderr(std::fs::File::create(&progress_path).expect("created"))
+        .spawn()
+        .expect("started");
+    eventually("the deployment has found no node", || {
+        let output = progress();
+        output.contains("copy ./data").then_some(()).ok_or(output)
+    });
+    cluster.ok("node activate worker-1");
+    assert!(deployment.wait().expect("it ends").success(), "{}", progress());
+}
+
+#[test]
 fn deployer_stays_within_the_limits_of_its_stack_and_a_rejected_deployment_changes_nothing() {
     if !has_root() {
         return;

@@ -1,6 +1,7 @@
 //! The storage of a stack: finds where its data lives, and copies local directories to their new volumes.
 
 use std::path::Path;
+use std::time::Duration;
 
 use bulkhead_compose::cluster_name;
 use bulkhead_compose::value::mount::mount_points;
@@ -8,8 +9,10 @@ use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::mount::{anonymous_mounts, follows_local_files};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{
-    Image, Kind, ListItem, ServiceSpec, StackChange, StackObjectChange, Volume, VolumeMount,
+    DeployStackResponse, Image, Kind, ListItem, ServiceSpec, StackChange, StackObjectChange, Volume,
+    VolumeMount,
 };
+use tokio::time::{Instant, sleep};
 
 use super::{LoadedStack, PlanOptions, ServiceChange};
 use crate::Frontend;
@@ -17,6 +20,10 @@ use crate::connection::{ApiConnection, removal};
 use crate::error::{ClientError, Code};
 use crate::volume;
 use serde::Serialize;
+
+/// Maximum time that the copy of a local directory waits for a node. A worker that has just joined is not ready yet.
+const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+const NODE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A local directory that the stack file mounts, and the volume that stores its data in the cluster.
 #[derive(Debug, Clone, Serialize)]
@@ -241,30 +248,7 @@ pub(super) async fn seed_volumes(
 ) -> Result<(), ClientError> {
     for LocalVolume { name, path, .. } in volumes.iter().filter(|local| local.needs_copy()) {
         // Plan again for each volume, because the previous one restricts where its services can run.
-        let plan = stack.send_deploy(connection, options, true).await?;
-        if let Some(problem) = plan.problems.first() {
-            let code = Code::parse(&problem.code).unwrap_or(Code::Invalid);
-            return Err(ClientError::new(
-                code,
-                format!("stack {}", stack.name),
-                &problem.message,
-                &problem.hint,
-            ));
-        }
-        let Some(node) = choose_node(&plan.changes, name) else {
-            let reason = format!(
-                "cannot copy {path}, because no node was found that can run all services that mount it"
-            );
-            let help = format!(
-                "see 'bulkhead stack plan', or choose a node: tar -C {path} -c . | bulkhead volume import {name} --node NODE"
-            );
-            return Err(ClientError::new(
-                Code::Invalid,
-                format!("volume {name}"),
-                reason,
-                help,
-            ));
-        };
+        let (plan, node) = wait_for_node(frontend, connection, stack, options, name, path).await?;
         frontend.info(&format!("copying {path} to volume {name} on {node}"));
         let is_new = |change: &StackObjectChange| change.kind() == Kind::Volume && change.name == *name;
         let declared = stack.specs.volumes.iter().find(|volume| volume.name == *name);
@@ -277,7 +261,7 @@ pub(super) async fn seed_volumes(
         let seeded = volume::seed(
             connection,
             &wanted,
-            node.clone(),
+            node,
             stack.seed_source(name, path),
             stack.archive_digests.get(name).copied(),
         );
@@ -293,6 +277,53 @@ pub(super) async fn seed_volumes(
         seeded?.report(frontend);
     }
     Ok(())
+}
+
+/// Returns a node for the volume `name`, to which the local directory `path` is copied, and the dry run that has shown it.
+/// Waits up to [`NODE_TIMEOUT`] for one.
+async fn wait_for_node(
+    frontend: &mut dyn Frontend,
+    connection: &mut ApiConnection,
+    stack: &LoadedStack,
+    options: &PlanOptions,
+    name: &str,
+    path: &str,
+) -> Result<(DeployStackResponse, String), ClientError> {
+    let mut deadline = None;
+    loop {
+        let plan = stack.send_deploy(connection, options, true).await?;
+        if let Some(problem) = plan.problems.first() {
+            let code = Code::parse(&problem.code).unwrap_or(Code::Invalid);
+            return Err(ClientError::new(
+                code,
+                format!("stack {}", stack.name),
+                &problem.message,
+                &problem.hint,
+            ));
+        }
+        if let Some(node) = choose_node(&plan.changes, name).cloned() {
+            return Ok((plan, node));
+        }
+        let deadline = *deadline.get_or_insert_with(|| {
+            frontend.info(&format!("waiting for a node to copy {path} to"));
+            Instant::now() + NODE_TIMEOUT
+        });
+        if Instant::now() >= deadline {
+            let reason = format!(
+                "cannot copy {path}, because no node was found that can run all services that mount it"
+            );
+            let help = format!(
+                "see 'bulkhead stack plan', or choose a node: tar -C {path} -c . | bulkhead volume import {name} --node NODE"
+            );
+            return Err(ClientError::new(
+                Code::Invalid,
+                format!("volume {name}"),
+                reason,
+                help,
+            ));
+        }
+        sleep(NODE_POLL_INTERVAL).await;
+    }
 }
 
 /// Removes the volumes that a rejected deployment has created, unless another command has put data into them. The
