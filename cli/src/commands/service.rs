@@ -256,6 +256,9 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
         }
         return Box::pin(roll_back(app, &service, None, update.waiting)).await;
     }
+    if update.changes.needs_stored_mode() {
+        Box::pin(connection.require_feature(GatedFeature::JobModes, "--mode")).await?;
+    }
     let before = newest(&connection.get(&update.service).await?);
     if let Some(image) = &update.changes.image {
         image::resolve(app, &mut connection, &before.stack, image, update.pull.policy()).await?;

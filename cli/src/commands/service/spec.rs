@@ -372,6 +372,11 @@ impl ServiceSpecUpdateFlags {
         overridden.into_iter().chain(self.docker.notes()).collect()
     }
 
+    /// Returns whether `--mode` takes effect only if the cluster stores it. An update with `--force` runs a server all the same.
+    pub(super) fn needs_stored_mode(&self) -> bool {
+        self.mode.is_some_and(|mode| mode.job || !self.force)
+    }
+
     fn change_mode(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         let Some(mode) = self.mode else { return Ok(()) };
         let (reason, help) = match (spec.global, mode.global) {

@@ -161,6 +161,19 @@ fn update_makes_a_service_a_job_or_a_server_but_never_global() {
 }
 
 #[test]
+fn only_a_forced_update_of_a_server_has_an_effect_without_its_stored_mode() {
+    for (line, expected) in [
+        ("--restart-condition none", false),
+        ("--mode replicated --force", false),
+        ("--mode replicated --replicas 2", true),
+        ("--mode job --force", true),
+    ] {
+        let parsed = ServiceUpdateTestParser::parse_from(format!("update {line}").split(' '));
+        assert_eq!(parsed.changes.needs_stored_mode(), expected, "{line}");
+    }
+}
+
+#[test]
 fn endpoint_mode_is_vip_or_dnsrr() {
     for (mode, expected) in [("vip", false), ("dnsrr", true)] {
         let spec = created(&format!("--name web --endpoint-mode {mode} web:1")).expect(mode);
