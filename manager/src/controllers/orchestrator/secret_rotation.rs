@@ -7,7 +7,7 @@ use bulkhead_proto::object::{current_spec, rollback_target};
 use bulkhead_proto::wire::{Config, Kind, Secret, Service, ServiceSpec, Task};
 use bulkhead_raft::state::{ObjectKey, State};
 
-use super::{deployment, revision};
+use super::{deployment, revision, update};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::is_update_fallible;
 
@@ -120,7 +120,11 @@ fn with_new_value(
     let mut kept: BTreeSet<u64> = live.map(|task| task.spec_version).collect();
     // A task that a rollback has kept runs the latest spec under an older number. Changing that spec in place would
     // start no update, and the task would never get the new value.
-    if !kept.is_disjoint(&revision::up_to_date_versions(service)) {
+    let runs_latest = !kept.is_disjoint(&revision::up_to_date_versions(service));
+    // Only an update makes the later replicas of a stopped server prove the new value, if it has no job mode.
+    let may_be_stopped_server = current_spec(service)
+        .is_some_and(|spec| spec.replicas == 0 && update::may_be_job_or_server(state, spec));
+    if runs_latest || may_be_stopped_server {
         kept.extend(service.versions.last().map(|version| version.number));
     }
     // An update in progress may have to roll back to the value that worked.
@@ -189,7 +193,6 @@ mod tests {
     use bulkhead_raft::state::{create, replace};
 
     use super::*;
-    use crate::controllers::orchestrator::update;
     use crate::testing;
 
     fn commit(state: &mut State, changes: Vec<Change>) {
@@ -316,25 +319,36 @@ mod tests {
     }
 
     #[test]
-    fn running_server_without_a_job_mode_must_stay_up_with_its_new_secret() {
-        let mut server = service(1);
-        let spec = server.versions[0].spec.as_mut().expect("a spec");
-        spec.ports.push(PublishedPort::default());
-        let restart = spec.restart.get_or_insert_default();
-        restart.set_condition(RestartCondition::None);
-        restart.once = true;
-        let mut cluster = testing::cluster_of(&testing::ring(1), [0xC1; 16], 0);
-        (cluster.root_certificate, cluster.feature_version) = (b"a root".to_vec(), 2);
-        let mut state = testing::state([
-            create(cluster),
-            create(secret(1, 0)),
-            create(server),
-            create(task(false)),
-        ]);
-        commit(&mut state, vec![replace(secret(1, 2)), create(secret(2, 0))]);
-        assert_eq!(pass(&mut state), [(1, 1), (2, 2)]);
-        let server = state.services().next().expect("the service");
-        assert!(update::must_stay_up(&state, server));
+    fn server_without_a_job_mode_must_stay_up_with_its_new_secret_but_a_finished_job_does_not_run() {
+        for (replicas, is_running) in [(1, true), (0, false), (1, false)] {
+            let mut server = service(1);
+            let spec = server.versions[0].spec.as_mut().expect("a spec");
+            spec.replicas = replicas;
+            spec.ports.push(PublishedPort::default());
+            let restart = spec.restart.get_or_insert_default();
+            restart.set_condition(RestartCondition::None);
+            restart.once = true;
+            let mut cluster = testing::cluster_of(&testing::ring(1), [0xC1; 16], 0);
+            (cluster.root_certificate, cluster.feature_version) = (b"a root".to_vec(), 2);
+            let mut state = testing::state([
+                create(cluster),
+                create(secret(1, 0)),
+                create(server),
+                create(task(!is_running)),
+            ]);
+            commit(&mut state, vec![replace(secret(1, 2)), create(secret(2, 0))]);
+            let is_updated = is_running || replicas == 0;
+            let expected = if is_updated {
+                &[(1, 1), (2, 2)][..]
+            } else {
+                &[(1, 2)]
+            };
+            for _ in 0..2 {
+                assert_eq!(pass(&mut state), expected, "{replicas} {is_running}");
+            }
+            let server = state.services().next().expect("the service");
+            assert_eq!(update::must_stay_up(&state, server), is_updated);
+        }
     }
 
     #[test]

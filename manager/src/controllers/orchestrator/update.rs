@@ -34,6 +34,9 @@ use crate::workers::uptime::{self, ConfirmedUptimes, Uptimes};
 
 /// The message of an update that has completed without evidence about its responses.
 const NOT_COMPARED: &str = "the update had too few requests to compare the server errors of its versions";
+/// The end of the message of an update that no replica has proved, so that its tasks still [must stay up](must_stay_up).
+/// Feature version 1 has no other field for that. The text is stored, and must not change.
+const NOT_PROVED: &str = "the update ended without a running replica";
 /// Why a task that has exited with 0 fails its update.
 const MAY_BE_JOB: &str = "it must keep running, because it is always restarted or has a port or a health check, \
     which can be that of its image; a job needs the mode replicated-job";
@@ -284,6 +287,12 @@ pub(super) fn plan(
             }
             false => status(UpdateState::Completed, String::new(), now_ms),
         });
+        if progress.proved_count() == 0 && stays_up_only_while_updated(monitor.state, service) {
+            ended.message = match before.is_rollback {
+                true => format!("{}; {NOT_PROVED}", ended.message),
+                false => NOT_PROVED.to_owned(),
+            };
+        }
         if pace.is_health_conclusive && !continues_on_failure(policy) {
             ended.monitored_until = now_ms.saturating_add(millis(policy.monitor_period()));
         }
@@ -411,6 +420,11 @@ pub(crate) fn is_one_time_job(spec: &wire::ServiceSpec) -> bool {
     restart::has_job_mode(spec) && spec.schedule.is_none()
 }
 
+/// Returns whether `spec` could be that of a job or of a server, because it has no stored job mode.
+pub(super) fn may_be_job_or_server(state: &State, spec: &wire::ServiceSpec) -> bool {
+    !is_server(state, spec) && may_be_server(state, spec)
+}
+
 fn may_be_server(state: &State, spec: &wire::ServiceSpec) -> bool {
     !restart::is_declared_job(spec)
         && (!spec.ports.is_empty() || !spec.ingress.is_empty() || has_health_check(state, spec))
@@ -420,10 +434,9 @@ fn may_be_server(state: &State, spec: &wire::ServiceSpec) -> bool {
 /// check of its application. The time is linear in the number of services.
 pub(crate) fn must_stay_up(state: &State, service: &wire::Service) -> bool {
     let latest = service.versions.last().map(|version| version.number);
-    let has_unfinished_update =
-        latest > Some(1) && (is_active(service) || service.update_state() == UpdateState::Paused);
+    let is_unproved = latest > Some(1) && has_unproved_update(service);
     let Some(spec) = current_spec(service)
-        .filter(|spec| is_server(state, spec) || (has_unfinished_update && may_be_server(state, spec)))
+        .filter(|spec| is_server(state, spec) || (is_unproved && may_be_server(state, spec)))
     else {
         return false;
     };
@@ -434,9 +447,18 @@ pub(crate) fn must_stay_up(state: &State, service: &wire::Service) -> bool {
             || is_awaited(state.services().filter_map(current_spec), &spec.name))
 }
 
-/// Returns whether the service has no stored job mode, and [must stay up](must_stay_up) only because its update is unfinished.
+/// Returns whether the service's latest update is unfinished, or has ended without a running replica.
+fn has_unproved_update(service: &wire::Service) -> bool {
+    let status = service.update.as_ref();
+    is_active(service)
+        || service.update_state() == UpdateState::Paused
+        || status.is_some_and(|status| status.message.ends_with(NOT_PROVED))
+}
+
+/// Returns whether the service has no stored job mode, and [must stay up](must_stay_up) only because its update is unproved.
 fn stays_up_only_while_updated(state: &State, service: &wire::Service) -> bool {
-    current_spec(service).is_some_and(|spec| !is_server(state, spec)) && must_stay_up(state, service)
+    current_spec(service).is_some_and(|spec| may_be_job_or_server(state, spec))
+        && must_stay_up(state, service)
 }
 
 /// Returns the number of replicas whose latest task has completed, or 0 if the service's tasks do not run to completion.

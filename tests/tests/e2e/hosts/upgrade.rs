@@ -63,6 +63,9 @@ fn upgrade_and_rollback_restart_no_task_and_fail_no_request() {
             for host in &mut hosts[1..] {
                 upgrade.install(host, new);
             }
+            if old_version == "1" {
+                check_missing_job_mode(new);
+            }
             upgrade.install(&mut hosts[2], old);
             check_data_survives(new, |pid| kill(pid, Signal::SIGKILL).expect("the task runs"));
             // Both releases must also start new tasks.
@@ -141,6 +144,18 @@ fn deploy_store(cli: &Cli<'_>, host: &BareHost) {
             "exec store -- /bin/bulkhead-probe keep {path} {STORED_WORD}"
         ));
     }
+}
+
+/// Checks that no command succeeds because feature version 1 cannot store that a service is a server.
+fn check_missing_job_mode(cli: &Cli<'_>) {
+    cli.ok("service create --name once --replicas 0 --restart-condition none --at-most-once --publish 8082:80 probe:1 serve");
+    let denied = cli.run("service update --mode replicated once");
+    assert_ne!(denied.code, 0, "{}", denied.describe());
+    denied.assert_contains("--feature-version 2");
+    cli.ok("service update --mode replicated --force --args inspect once");
+    let exited = cli.run("service scale once=1");
+    assert_eq!(exited.code, 4, "{}", exited.describe());
+    cli.ok("service rm once");
 }
 
 /// Checks that an export needs `--allow-lossy`. The worker of `store` must run release 0.1.

@@ -301,6 +301,40 @@ proptest! {
         }
     }
 
+    /// The update may be a rollback, and may lose its replicas while it runs.
+    #[test]
+    fn version_that_no_replica_has_run_cannot_complete_unless_it_is_declared_a_job(
+        replicas_before in 0_u32..=2,
+        (is_rollback, has_begun, is_job) in any::<(bool, bool, Option<bool>)>(),
+        feature_version in 1_u32..=2,
+    ) {
+        let is_job = is_job.filter(|_| feature_version == 2);
+        let condition = RestartCondition::OnFailure.into();
+        let restart = Some(RestartPolicy { condition, once: true, is_job, ..Default::default() });
+        let first = ServiceSpec { restart, ..new_spec(replicas_before, true, UpdatePolicy::default()) };
+        let second = |replicas| ServiceSpec { replicas, user: "second".into(), ..first.clone() };
+        let mut cluster = running(feature_version, first.clone());
+        cluster.revise(second(replicas_before));
+        let mut service = cluster.service().expect("the service is there");
+        service.update.get_or_insert_default().is_rollback = is_rollback;
+        cluster.commit(|step| step.replace(service));
+        if has_begun {
+            run_without_passing(&mut cluster, None);
+        }
+        cluster.revise(second(0));
+        cluster.run(30);
+        let ended = if is_rollback { UpdateState::RolledBack } else { UpdateState::Completed };
+        prop_assert_eq!(update_state(&cluster), Some(ended));
+
+        cluster.now_ms += 60_000;
+        cluster.settle();
+        cluster.revise(second(1));
+        run_without_passing(&mut cluster, Some(TaskState::Complete));
+        prop_assert_eq!(cluster.latest_task(1).state(), TaskState::Complete);
+        let service = cluster.service().expect("the service is there");
+        prop_assert_eq!(completed_replicas(&cluster.state, &service), u32::from(is_job == Some(true)));
+    }
+
     #[test]
     fn retry_fails_exactly_if_a_task_crashes_again(
         condition in prop::sample::select(vec![RestartCondition::Any, RestartCondition::None]),

@@ -57,7 +57,7 @@ fn is_finished_job(state: &State, service: &Service) -> bool {
 }
 
 /// Rejects the update from `old` to `new` if a missing job mode would decide its result: it would run what seems to be a job and then
-/// fail, or replace no task and so prove nothing. `is_job` is the mode that the request declares, which feature version 1 drops.
+/// fail, at once or after the next scaling. `is_job` is the mode that the request declares, which feature version 1 drops.
 pub(crate) fn check_job_mode(
     state: &State,
     old: &Service,

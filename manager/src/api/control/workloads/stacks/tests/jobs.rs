@@ -298,7 +298,7 @@ fn request_without_a_job_mode_keeps_a_server_one_but_not_a_job() {
     }
 }
 
-/// The update would end at once, and the exits after the next scaling would count as completions.
+/// A job would run after the next scaling, and then count as a failed server.
 #[test]
 fn change_without_replicas_needs_a_job_mode() {
     let mut state = state([checked_image().into_object()]);
