@@ -73,8 +73,12 @@ fn help(failing: &FailingReplica, last: &ListItem, service: &str) -> String {
         .of::<Task>()
         .is_some_and(|task| task.state() == TaskState::Complete);
     let next = match (failing.will_restart, succeeded) {
-        (_, true) => {
+        (true, true) => {
             "if the task is meant to exit, set 'deploy.mode: replicated-job', or create the service with '--mode job'"
+        }
+        (false, true) => {
+            "deploy a fix, or run it again with 'bulkhead service restart'; if the task is meant to exit, set \
+             'deploy.mode: replicated-job' or run 'bulkhead service update --mode job', which need feature version 2"
         }
         (true, false) => "the task is restarted until you update or remove the service",
         (false, false) => {
@@ -118,6 +122,7 @@ async fn read_lines(
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::object::IntoObject as _;
     use bulkhead_proto::wire::LogLine;
 
     use super::*;
@@ -152,5 +157,19 @@ mod tests {
         let advice = help(&FailingReplica::default(), &ListItem::default(), "migrate");
         assert!(advice.contains("deploy a fix"), "{advice}");
         assert!(!advice.contains("restart: always"), "{advice}");
+    }
+
+    #[test]
+    fn server_that_has_exited_for_good_is_told_how_to_start_and_what_a_job_mode_needs() {
+        let mut task = Task::default();
+        task.status.get_or_insert_default().set_state(TaskState::Complete);
+        let last = ListItem {
+            object: Some(task.into_object()),
+            ..Default::default()
+        };
+        let advice = help(&FailingReplica::default(), &last, "web");
+        for expected in ["service restart", "--mode job", "feature version 2"] {
+            assert!(advice.contains(expected), "{advice}");
+        }
     }
 }
