@@ -15,7 +15,7 @@ use bulkhead_proto::{ClusterId, NodeId};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
@@ -50,8 +50,11 @@ pub enum ExpectedServerIdentity {
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Total timeout for DNS, TCP and the handshake, allowing for several addresses per name.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Age at which an attempt to connect cannot have been polled until its timeout.
-const ABANDONED_DIAL_AGE: Duration = DIAL_TIMEOUT.saturating_add(Duration::from_secs(1));
+/// Interval at which an attempt to connect checks that it is still being polled.
+const DIAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two checks after which an attempt to connect starts over. It is below [`HANDSHAKE_TIMEOUT`], after which the server
+/// closes the connection. A check that is this late would also fail the pings of an established connection.
+const MAX_DIAL_PAUSE: Duration = DIAL_CHECK_INTERVAL.saturating_add(KEEP_ALIVE_INTERVAL);
 
 /// Returns a channel to the manager at `host:port`, authenticated as this node. It connects on the first RPC
 /// and reconnects as needed, each time with the current credentials.
@@ -153,22 +156,30 @@ fn lazy_channel(
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
         let (address, config) = (address.clone(), config.clone());
         // tonic stops polling this future when its request is canceled, and resumes it for the next request, however much
-        // later. A failure from that time says nothing about the manager now.
+        // later. Its result would be from that time: an old failure, or a connection that the manager has closed since.
         async move {
             loop {
-                let (started_at, current) = (Instant::now(), config());
-                let error: tower::BoxError =
-                    match timeout(DIAL_TIMEOUT, open(&address, current, cluster)).await {
-                        Ok(Ok(stream)) => return Ok(TokioIo::new(stream)),
-                        Ok(Err(error)) => error.into(),
-                        Err(elapsed) => io::Error::new(io::ErrorKind::TimedOut, elapsed).into(),
-                    };
-                if started_at.elapsed() < ABANDONED_DIAL_AGE {
-                    return Err(error);
-                }
+                let opened = tokio::select! {
+                    biased;
+                    () = resumed_after_pause() => continue,
+                    opened = timeout(DIAL_TIMEOUT, open(&address, config(), cluster)) => opened,
+                };
+                let stream = opened.map_err(|elapsed| io::Error::new(io::ErrorKind::TimedOut, elapsed))??;
+                return Ok::<_, tower::BoxError>(TokioIo::new(stream));
             }
         }
     }))
+}
+
+/// Completes when it finds that its previous check is older than [`MAX_DIAL_PAUSE`].
+async fn resumed_after_pause() {
+    loop {
+        let checked_at = Instant::now();
+        sleep(DIAL_CHECK_INTERVAL).await;
+        if checked_at.elapsed() > MAX_DIAL_PAUSE {
+            return;
+        }
+    }
 }
 
 /// Returns an endpoint with the settings common to all channels.

@@ -1,3 +1,5 @@
+mod abandoned_dial;
+
 use std::sync::{Arc, Mutex};
 
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
@@ -431,36 +433,6 @@ async fn key_exchange_is_post_quantum_and_falls_back_without_a_retry() {
             Some(expected)
         );
         assert_eq!(session.handshake_kind(), Some(HandshakeKind::Full));
-    }
-}
-
-#[tokio::test]
-async fn request_does_not_fail_because_an_earlier_one_has_abandoned_its_connection() {
-    let ca = authority();
-    let server = serve(&ca, credentials(&ca, Role::Manager, 1)).await;
-    let link = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = link.local_addr().expect("an address").to_string();
-    let channel = bundle_channel(&bundle(&ca), &address, ExpectedServerIdentity::AnyManager);
-    let channel = channel.expect("a channel");
-
-    // The link is down, and the caller gives up during the handshake.
-    let lost = tokio::select! {
-        ended = get_root(channel.clone()) => panic!("{ended:?}"),
-        accepted = link.accept() => accepted.expect("a connection"),
-    };
-    drop(lost);
-    tokio::time::pause();
-    tokio::time::sleep(std::time::Duration::from_secs(60)).await;
-    tokio::time::resume();
-
-    let forward = async {
-        let (mut near, _) = link.accept().await?;
-        let mut far = tokio::net::TcpStream::connect(&server.address).await?;
-        tokio::io::copy_bidirectional(&mut near, &mut far).await
-    };
-    tokio::select! {
-        response = get_root(channel) => drop(response.expect("the link is up again")),
-        ended = forward => panic!("{ended:?}"),
     }
 }
 
