@@ -73,10 +73,12 @@ async fn attempt_whose_request_still_waits_lasts_until_its_timeout() {
         &address,
         ExpectedServerIdentity::AnyManager,
     );
+    let started_at = tokio::time::Instant::now();
     let request = tokio::spawn(get_root(channel.expect("a channel")));
     let (client, _) = silent.accept().await.expect("a connection");
     client.peek(&mut [0]).await.expect("a hello");
     tokio::time::pause();
     let ended = tokio::time::timeout(HANDSHAKE_TIMEOUT + Duration::from_secs(1), request).await;
     assert!(matches!(ended, Ok(Ok(Err(_)))), "{ended:?}");
+    assert!(started_at.elapsed() >= HANDSHAKE_TIMEOUT, "{ended:?}");
 }
