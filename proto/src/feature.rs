@@ -179,6 +179,8 @@ pub enum GatedFeature {
     JobModes,
     /// The field `TaskObserved.session_id`.
     FencedReports,
+    /// The field `Task.resumes`.
+    ResumingTasks,
 }
 
 impl GatedFeature {
@@ -266,6 +268,7 @@ impl GatedFeature {
             Self::MarkedJoinTokens => (2, "proving a restore with a join token"),
             Self::JobModes => (2, "storing whether a service has a job mode"),
             Self::FencedReports => (2, "ordering a worker's reports across its sessions"),
+            Self::ResumingTasks => (2, "retrying the rejected replacement of a task"),
         }
     }
 

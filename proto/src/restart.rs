@@ -1,4 +1,4 @@
-//! Decides whether a task that exited on its own is restarted. Managers act on this, and the CLI needs it to
+//! Decides whether a task that has exited or could not start is restarted. Managers act on this, and the CLI needs it to
 //! wait for a service.
 
 use crate::wire::{RestartCondition, RestartPolicy, ServiceSpec, TaskState, TaskStatus};
@@ -40,13 +40,19 @@ pub fn ignores_image_check(spec: &ServiceSpec) -> bool {
         .map_or_else(|| is_declared_job(spec), |check| check.none)
 }
 
-/// Returns whether `policy` restarts a task that terminated with `status` after `restarts` restarts.
+/// Returns whether a task of `spec` is restarted, if it terminated with `status` after `restarts` restarts. `resumes` is the
+/// task's field of that name.
 ///
 /// The restart condition `none` applies only if the application exits on its own. An interrupted task is
-/// restarted, because under Docker it would still be running.
-pub fn should_restart(status: &TaskStatus, restarts: u32, policy: &RestartPolicy) -> bool {
-    let wanted = match condition(policy) {
-        RestartCondition::None => status.interrupted && !policy.once,
+/// restarted, because under Docker it would still be running. So is its replacement if a node rejects it: an error
+/// does not show whether the node will recover. A [declared job](is_declared_job) fails instead, because someone waits for its result.
+pub fn should_restart(status: &TaskStatus, restarts: u32, resumes: bool, spec: &ServiceSpec) -> bool {
+    let policy = spec.restart.unwrap_or_default();
+    // A worker without a manager resumes a task under the same ID.
+    let resumes = resumes || status.restarts > 0;
+    let is_start_retried = status.state() == TaskState::Rejected && resumes && !is_declared_job(spec);
+    let wanted = match condition(&policy) {
+        RestartCondition::None => (status.interrupted || is_start_retried) && !policy.once,
         RestartCondition::OnFailure => status.state() != TaskState::Complete,
         RestartCondition::Any | RestartCondition::Unspecified => true,
     };
@@ -57,6 +63,18 @@ pub fn should_restart(status: &TaskStatus, restarts: u32, policy: &RestartPolicy
 mod tests {
     use super::*;
 
+    fn without_restarts(once: bool, is_job: Option<bool>) -> ServiceSpec {
+        ServiceSpec {
+            restart: Some(RestartPolicy {
+                condition: RestartCondition::None.into(),
+                once,
+                is_job,
+                ..RestartPolicy::default()
+            }),
+            ..ServiceSpec::default()
+        }
+    }
+
     #[test]
     fn restart_condition_none_still_replaces_a_task_that_the_system_interrupted() {
         for (interrupted, once, expected) in [(false, false, false), (true, false, true), (true, true, false)]
@@ -66,16 +84,38 @@ mod tests {
                 interrupted,
                 ..TaskStatus::default()
             };
-            let policy = RestartPolicy {
-                condition: RestartCondition::None.into(),
-                once,
-                ..RestartPolicy::default()
-            };
             assert_eq!(
-                should_restart(&status, 0, &policy),
+                should_restart(&status, 0, false, &without_restarts(once, None)),
                 expected,
                 "{interrupted} {once}"
             );
+        }
+    }
+
+    #[test]
+    fn restart_condition_none_replaces_a_rejected_task_only_if_it_resumes_a_service() {
+        let rejected = TaskStatus {
+            state: TaskState::Rejected.into(),
+            ..TaskStatus::default()
+        };
+        let by_worker = TaskStatus {
+            restarts: 1,
+            ..rejected.clone()
+        };
+        let scheduled = ServiceSpec {
+            schedule: Some(Default::default()),
+            ..without_restarts(false, None)
+        };
+        for (spec, expected) in [
+            (without_restarts(false, None), true),
+            (without_restarts(false, Some(false)), true),
+            (without_restarts(false, Some(true)), false),
+            (without_restarts(true, None), false),
+            (scheduled, false),
+        ] {
+            assert_eq!(should_restart(&rejected, 0, true, &spec), expected, "{spec:?}");
+            assert_eq!(should_restart(&by_worker, 1, false, &spec), expected, "{spec:?}");
+            assert!(!should_restart(&rejected, 0, false, &spec), "{spec:?}");
         }
     }
 }

@@ -35,6 +35,8 @@ pub struct TaskAssignment {
     pub start_after_ms: i64,
     /// The replica's restart count at the time when the managers sent the assignment.
     pub restarts: u32,
+    /// Whether an earlier task of the replica may have run with the same spec version.
+    pub resumes: bool,
     /// The task's image, or `None` for a backup job.
     pub image: Option<ImageId>,
     /// The task's operation, if its spec is that of a backup job.
@@ -357,6 +359,7 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
             desired: desired(task.desired)?,
             start_after_ms: task.start_after,
             restarts: task.restarts,
+            resumes: task.resumes,
             image: if backup.is_some() {
                 None
             } else {

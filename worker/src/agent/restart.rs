@@ -65,7 +65,7 @@ pub(super) fn decide(
     let delay = assignment.spec.restart.map_or(limits::RESTART_DELAY, |policy| {
         Duration::from_millis(policy.delay_ms)
     });
-    restart::should_restart(status, restarts, &policy).then(|| PlannedRestart {
+    restart::should_restart(status, restarts, assignment.resumes, &assignment.spec).then(|| PlannedRestart {
         at_ms: status.at.saturating_add(millis(delay.max(MIN_DELAY))),
         restarts: restarts.saturating_add(1),
     })
@@ -100,6 +100,13 @@ mod tests {
         };
         edit(&mut policy);
         Some(policy)
+    }
+
+    #[test]
+    fn worker_retries_a_rejected_task_without_a_restart_condition_only_if_it_has_run() {
+        let none = policy(|policy| policy.set_condition(RestartCondition::None));
+        assert_eq!(decision(none, State::Rejected, (0, 0)), None);
+        assert_eq!(decision(none, State::Rejected, (0, 1)), Some((12_000, 2)));
     }
 
     #[test]

@@ -249,7 +249,7 @@ fn evaluate(spec: &ServiceSpec, old: &Task, attempts: &[(&Task, &ListItem)]) -> 
     } else if newest.is_serving() || !old.is_serving() {
         // A replica that was not healthy before the drain only has to leave the node.
         ReplicaDrainProgress::Done(line)
-    } else if !has_exited || restart::should_restart(&status, newest.restarts, &policy) {
+    } else if !has_exited || restart::should_restart(&status, newest.restarts, newest.resumes, spec) {
         ReplicaDrainProgress::Moving(line)
     } else if state == TaskState::Complete {
         ReplicaDrainProgress::Done(line)

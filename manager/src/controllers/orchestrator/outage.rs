@@ -95,6 +95,7 @@ impl<'a> TaskOnDownNode<'a> {
         Task {
             desired: replacement_state().into(),
             restarts: stranded.restarts,
+            resumes: task::successor_resumes(state, stranded),
             replaces_task_id: stranded.id.clone(),
             ..task::new(
                 state,

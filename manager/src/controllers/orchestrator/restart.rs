@@ -2,7 +2,8 @@
 //!
 //! The restart policy covers only exits of the application. If the node was lost or the cluster stopped the
 //! task, the slot is refilled immediately regardless of the restart condition, and no attempt is counted. The
-//! same holds for a task that its host stopped during a shutdown.
+//! same holds for a task that its host stopped during a shutdown. If a node rejects the replacement, it is tried again with the
+//! policy's delay and maximum attempts.
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::{self, DesiredState, TaskState};
@@ -55,7 +56,7 @@ pub(crate) fn decide(terminated: &wire::Task, spec: &wire::ServiceSpec) -> Resta
         terminated.restarts
     };
     let status = terminated.status.clone().unwrap_or_default();
-    if !restart::should_restart(&status, restarts, &policy) {
+    if !restart::should_restart(&status, restarts, terminated.resumes, spec) {
         return RestartDecision::Nothing;
     }
     let delay = match spec.restart {
@@ -142,6 +143,7 @@ mod tests {
             (OnFailure, Rejected, DELAY),
             (None, Complete, RestartDecision::Nothing),
             (None, Failed, RestartDecision::Nothing),
+            (None, Rejected, RestartDecision::Nothing),
             (None, Lost, RestartDecision::Refill),
         ] {
             check(condition, 0, state, false, 0, expected);

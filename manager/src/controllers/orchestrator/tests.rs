@@ -8,5 +8,6 @@ mod crowding;
 mod outages;
 mod pace;
 mod planned_moves;
+mod rejections;
 mod responses;
 mod updates;

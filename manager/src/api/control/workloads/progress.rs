@@ -288,8 +288,7 @@ impl StartRules<'_> {
         let Some(last) = exits.clone().next() else {
             return StartOutcome::Undecided;
         };
-        let policy = self.spec.restart.unwrap_or_default();
-        let restarts = |status| restart::should_restart(status, last.restarts, &policy);
+        let restarts = |status| restart::should_restart(status, last.restarts, last.resumes, self.spec);
         let will_restart = last.status.as_ref().is_some_and(restarts);
         let exits = exits.filter(|task| task.version() > self.exits_after);
         let exit_count = exits.clone().count();

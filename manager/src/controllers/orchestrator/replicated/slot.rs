@@ -72,6 +72,7 @@ impl ReconcilePass<'_> {
             step.unless_changed(*latest_task);
             step.create(wire::Task {
                 desired: desired.into(),
+                resumes: !renew && task::successor_resumes(self.state, latest_task),
                 ..self.next_attempt(latest_task, number)
             });
         } else if renew && task::is_over(latest_task) {
@@ -456,6 +457,7 @@ impl ReconcilePass<'_> {
         let mut versions = self.service.versions.iter();
         if versions.any(|version| version.number == terminated.spec_version) {
             next.spec_version = terminated.spec_version;
+            next.resumes = task::successor_resumes(self.state, terminated);
         }
         match restart::decide(terminated, self.spec) {
             RestartDecision::Refill => next.restarts = terminated.restarts,
