@@ -415,6 +415,8 @@ fn plan_absent_task(
             plan.events.push((task, TaskLifecycleEvent::Canceled));
         }
         _ if agent_state.denied.contains(&task) => {}
+        // Preparing can reject the task, and only this delay limits the rate of its replacements.
+        _ if assignment.start_after_ms > agent_state.now_ms => plan.wake_at(assignment.start_after_ms),
         State::Unspecified | State::Pending | State::Assigned | State::Preparing | State::Ready => {
             if !derive_images(agent_state, assignment, plan) {
                 plan.events.push((task, TaskLifecycleEvent::Preparing));
@@ -500,16 +502,12 @@ fn plan_prefetch(agent_state: &AgentState, plan: &mut AgentActionPlan) {
     }
 }
 
-/// Returns whether the task may start now: its desired state is running, its restart delay has expired, and
-/// its secrets and volumes are available. A task that only lacks the managers' permission to start is reported as ready.
+/// Returns whether the task may start now: its desired state is running, and its secrets and volumes are available.
+/// A task that only lacks the managers' permission to start is reported as ready.
 fn can_start(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentActionPlan) -> bool {
     // The manager that has just responded may have replaced a restored task.
     let is_unconfirmed = agent_state.assignments.is_restored && !agent_state.managers_unreachable;
     if agent_state.host_shutting_down || agent_state.is_rejected || is_unconfirmed {
-        return false;
-    }
-    if assignment.start_after_ms > agent_state.now_ms {
-        plan.wake_at(assignment.start_after_ms);
         return false;
     }
     let secrets = &agent_state.assignments.secrets;

@@ -325,6 +325,24 @@ fn task_starts_only_after_its_restart_delay_ends_and_its_secrets_arrive() {
     assert_eq!(agent_state.plan().actions, [], "the secret is missing");
 }
 
+/// Otherwise, the replacements of a task whose image cannot be unpacked would be rejected in a tight loop.
+#[test]
+fn task_is_not_prepared_during_its_restart_delay() {
+    let mut later = wire_task(1, Wanted::Running);
+    later.task.as_mut().expect("task").start_after = 101;
+    let mut agent_state = AgentState::default().ready();
+    agent_state.layers.clear();
+    let update = complete(1, vec![later]);
+    agent_state.assignments.apply(update).expect("assignments");
+    let waiting = agent_state.plan();
+    assert_eq!((waiting.events, waiting.wake_at_ms), (vec![], Some(101)));
+    agent_state.now_ms = 101;
+    assert_eq!(
+        agent_state.plan().events,
+        [(id(1), TaskLifecycleEvent::Preparing)]
+    );
+}
+
 #[test]
 fn task_without_image_is_rejected() {
     let mut update = complete(1, vec![wire_task(1, Wanted::Running)]);
