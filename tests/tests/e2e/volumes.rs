@@ -271,6 +271,38 @@ fn volume_with_lost_data_cannot_be_mounted_or_exported_until_it_is_restored() {
 }
 
 #[test]
+fn service_without_restarts_returns_once_its_node_can_start_the_replacement() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    cluster.ok(
+        "service create -d --name db --restart-condition none --restart-delay 1s --volume data:/data web:1",
+    );
+    cluster.until_running("db", 1);
+    cluster.ok("node update worker-1 --availability drain");
+    eventually("the task has stopped", || {
+        let tasks = cluster.list("service ps db");
+        let has_stopped = tasks.iter().any(|task| text(task, "state") == "shutdown");
+        has_stopped.then_some(()).ok_or(format!("{tasks:?}"))
+    });
+
+    let volume = text(&cluster.list("volume inspect data")[0], "id");
+    let directory = cluster.data("worker-1").join("launcher/volumes").join(volume);
+    let hidden = cluster.data("worker-1").join("hidden");
+    std::fs::rename(&directory, &hidden).expect("hide the volume");
+    cluster.ok("node update worker-1 --availability active");
+    eventually("the replacement is rejected", || {
+        let tasks = cluster.list("service ps db");
+        let is_rejected = tasks.iter().any(|task| text(task, "state") == "rejected");
+        is_rejected.then_some(()).ok_or(format!("{tasks:?}"))
+    });
+    std::fs::rename(&hidden, &directory).expect("bring the volume back");
+    cluster.until_running("db", 1);
+}
+
+#[test]
 fn replica_number_placeholder_in_a_volume_name_gives_each_replica_its_own_volume() {
     if !has_root() {
         return;
