@@ -1,7 +1,9 @@
 //! Decides whether a task that has exited or could not start is restarted. Managers act on this, and the CLI needs it to
 //! wait for a service.
 
-use crate::wire::{RestartCondition, RestartPolicy, ServiceSpec, TaskState, TaskStatus};
+use crate::wire::{
+    RestartCondition, RestartPolicy, Service, ServiceSpec, TaskState, TaskStatus, UpdateState,
+};
 
 /// Returns the restart condition, with the default applied.
 pub fn condition(policy: &RestartPolicy) -> RestartCondition {
@@ -40,6 +42,46 @@ pub fn ignores_image_check(spec: &ServiceSpec) -> bool {
         .map_or_else(|| is_declared_job(spec), |check| check.none)
 }
 
+/// Returns whether a task that moves to another node may briefly run on both nodes. Returns `false` for jobs,
+/// whose work would be done twice. A service that is not always restarted may be a job, unless it publishes a
+/// port, or has a route or a health check.
+pub fn can_overlap_when_moved(spec: &ServiceSpec) -> bool {
+    let restart = spec.restart.unwrap_or_default();
+    let is_server = condition(&restart) == RestartCondition::Any
+        || !spec.ports.is_empty()
+        || !spec.ingress.is_empty()
+        || spec.health.as_ref().is_some_and(|check| !check.none);
+    is_server && !restart.once && !has_job_mode(spec) && spec.schedule.is_none()
+}
+
+/// Returns whether `spec` is that of a server even if its job mode is unknown. The check of its image does not show that, because a job
+/// often shares the image of a server.
+pub fn is_evident_server(spec: &ServiceSpec) -> bool {
+    condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any || can_overlap_when_moved(spec)
+}
+
+/// Returns whether a task with this spec version is not retried if its node rejects it now, even if it resumes its service.
+///
+/// That applies to a possible migration, if the rejection fails its update, or a deployment that would not roll it back. Someone
+/// waits for that result, and a retry could run the migration after the other services have been rolled back.
+pub fn is_rejection_final(service: &Service, spec_version: u64) -> bool {
+    let latest = service
+        .versions
+        .last()
+        .filter(|latest| latest.number == spec_version);
+    let may_be_job = latest
+        .and_then(|latest| latest.spec.as_ref())
+        .is_some_and(|spec| !is_evident_server(spec));
+    let fails_update = service
+        .update
+        .as_ref()
+        .is_some_and(|update| update.state() == UpdateState::Updating && !update.is_rollback);
+    let fails_deployment = service
+        .open_revision()
+        .is_some_and(|part| part.is_job || part.previous.is_none());
+    may_be_job && (fails_update || fails_deployment)
+}
+
 /// Returns whether a task of `spec` is restarted, if it terminated with `status` after `restarts` restarts. `resumes` is the
 /// task's field of that name.
 ///
@@ -48,8 +90,6 @@ pub fn ignores_image_check(spec: &ServiceSpec) -> bool {
 /// does not show whether the node will recover. A [declared job](is_declared_job) fails instead, because someone waits for its result.
 pub fn should_restart(status: &TaskStatus, restarts: u32, resumes: bool, spec: &ServiceSpec) -> bool {
     let policy = spec.restart.unwrap_or_default();
-    // A worker without a manager resumes a task under the same ID.
-    let resumes = resumes || status.restarts > 0;
     let is_start_retried = status.state() == TaskState::Rejected && resumes && !is_declared_job(spec);
     let wanted = match condition(&policy) {
         RestartCondition::None => (status.interrupted || is_start_retried) && !policy.once,
@@ -98,10 +138,6 @@ mod tests {
             state: TaskState::Rejected.into(),
             ..TaskStatus::default()
         };
-        let by_worker = TaskStatus {
-            restarts: 1,
-            ..rejected.clone()
-        };
         let scheduled = ServiceSpec {
             schedule: Some(Default::default()),
             ..without_restarts(false, None)
@@ -114,7 +150,6 @@ mod tests {
             (scheduled, false),
         ] {
             assert_eq!(should_restart(&rejected, 0, true, &spec), expected, "{spec:?}");
-            assert_eq!(should_restart(&by_worker, 1, false, &spec), expected, "{spec:?}");
             assert!(!should_restart(&rejected, 0, false, &spec), "{spec:?}");
         }
     }

@@ -34,5 +34,5 @@ pub(crate) mod tests;
 pub(crate) use cleanup::{delete_expired, delete_unused_networks, delete_unused_values};
 pub(crate) use dirty_slots::ReplicaSlotsToReconcile;
 pub(crate) use image_retention::{choose_evicted as choose_evicted_images, plan as plan_image_retention};
-pub(crate) use replicated::{can_overlap_when_moved, plan, starts_first};
+pub(crate) use replicated::{plan, starts_first};
 pub(crate) use secret_rotation::{is_replaced, plan as plan_secret_rotation};

@@ -277,29 +277,42 @@ fn service_without_restarts_returns_once_its_node_can_start_the_replacement() {
     }
     let cluster = TestCluster::up(1, 1);
     cluster.pack("web:1");
-    cluster.ok(
-        "service create -d --name db --restart-condition none --restart-delay 1s --volume data:/data web:1",
-    );
-    cluster.until_running("db", 1);
+    let services = ["replicated", "global"];
+    for mode in services {
+        cluster.ok(&format!(
+            "service create -d --name {mode} --mode {mode} --restart-condition none --restart-delay 1s --volume {mode}:/data web:1"
+        ));
+        cluster.until_running(mode, 1);
+    }
+    let until_each_has_a_task = |state: &str| {
+        for service in services {
+            eventually(&format!("a task of the {service} service is {state}"), || {
+                let tasks = cluster.list(&format!("service ps {service}"));
+                let has_task = tasks.iter().any(|task| text(task, "state") == state);
+                has_task.then_some(()).ok_or(format!("{tasks:?}"))
+            });
+        }
+    };
     cluster.ok("node update worker-1 --availability drain");
-    eventually("the task has stopped", || {
-        let tasks = cluster.list("service ps db");
-        let has_stopped = tasks.iter().any(|task| text(task, "state") == "shutdown");
-        has_stopped.then_some(()).ok_or(format!("{tasks:?}"))
-    });
+    until_each_has_a_task("shutdown");
 
-    let volume = text(&cluster.list("volume inspect data")[0], "id");
-    let directory = cluster.data("worker-1").join("launcher/volumes").join(volume);
-    let hidden = cluster.data("worker-1").join("hidden");
-    std::fs::rename(&directory, &hidden).expect("hide the volume");
+    let volumes =
+        std::fs::read_dir(cluster.data("worker-1").join("launcher/volumes")).expect("list the volumes");
+    let moves = Vec::from_iter(volumes.map(|volume| {
+        let volume = volume.expect("a volume");
+        (volume.path(), cluster.data("worker-1").join(volume.file_name()))
+    }));
+    for (directory, hidden) in &moves {
+        std::fs::rename(directory, hidden).expect("hide the volume");
+    }
     cluster.ok("node update worker-1 --availability active");
-    eventually("the replacement is rejected", || {
-        let tasks = cluster.list("service ps db");
-        let is_rejected = tasks.iter().any(|task| text(task, "state") == "rejected");
-        is_rejected.then_some(()).ok_or(format!("{tasks:?}"))
-    });
-    std::fs::rename(&hidden, &directory).expect("bring the volume back");
-    cluster.until_running("db", 1);
+    until_each_has_a_task("rejected");
+    for (directory, hidden) in &moves {
+        std::fs::rename(hidden, directory).expect("bring the volume back");
+    }
+    for service in services {
+        cluster.until_running(service, 1);
+    }
 }
 
 #[test]

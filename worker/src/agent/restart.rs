@@ -65,7 +65,9 @@ pub(super) fn decide(
     let delay = assignment.spec.restart.map_or(limits::RESTART_DELAY, |policy| {
         Duration::from_millis(policy.delay_ms)
     });
-    restart::should_restart(status, restarts, assignment.resumes, &assignment.spec).then(|| PlannedRestart {
+    // The task keeps its ID when this worker restarts it, and the managers learn of that only later.
+    let resumes = assignment.resumes || status.restarts > 0;
+    restart::should_restart(status, restarts, resumes, &assignment.spec).then(|| PlannedRestart {
         at_ms: status.at.saturating_add(millis(delay.max(MIN_DELAY))),
         restarts: restarts.saturating_add(1),
     })

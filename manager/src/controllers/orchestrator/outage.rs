@@ -95,7 +95,7 @@ impl<'a> TaskOnDownNode<'a> {
         Task {
             desired: replacement_state().into(),
             restarts: stranded.restarts,
-            resumes: task::successor_resumes(state, stranded),
+            resumes: task::can_resume(state) && task::is_resumable(stranded),
             replaces_task_id: stranded.id.clone(),
             ..task::new(
                 state,

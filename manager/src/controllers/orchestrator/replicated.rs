@@ -485,13 +485,34 @@ impl<'a> ReconcilePass<'a> {
 
     /// Builds a new task for replica `slot` of the service, using version `spec_version` of its spec.
     fn task(&self, slot: u32, attempt: u32, spec_version: u64) -> wire::Task {
-        task::new(
-            self.state,
-            &self.service.id,
-            (slot, attempt),
-            spec_version,
-            self.now_ms,
-        )
+        wire::Task {
+            resumes: task::can_resume(self.state) && self.resumes(slot),
+            ..task::new(
+                self.state,
+                &self.service.id,
+                (slot, attempt),
+                spec_version,
+                self.now_ms,
+            )
+        }
+    }
+
+    /// Returns whether the next task in `slot` resumes an earlier one. A slot starts afresh once a task has completed in it, or a user
+    /// has scaled it away.
+    ///
+    /// The slots of a global service come and go with its nodes while nobody waits for them, so each resumes all others, even deleted ones.
+    fn resumes(&self, slot: u32) -> bool {
+        if self.spec.global {
+            let mut tasks = self.cache.tasks_of(self.service, 1..=u32::MAX).peekable();
+            let are_deleted = tasks.peek().is_none() && self.service.attempt_floor > 0;
+            return are_deleted || tasks.any(task::is_resumable);
+        }
+        let earlier = self.cache.tasks_of(self.service, slot..=slot).rev();
+        earlier
+            .take_while(|task| {
+                task.desired() != DesiredState::Remove && task.state() != wire::TaskState::Complete
+            })
+            .any(task::is_resumable)
     }
 
     /// Returns the step that updates the service object. `kept` lists the spec versions to keep, and is available only
@@ -558,18 +579,6 @@ pub(super) fn check_rollback(
         None => Ok(()),
         Some((other, port)) => Err(format!("its port {port} is now published by {}", other.name)),
     }
-}
-
-/// Returns whether a task that moves to another node may briefly run on both nodes. Returns `false` for jobs,
-/// whose work would be done twice. A service that is not always restarted may be a job, unless it publishes a
-/// port, or has a route or a health check.
-pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
-    let restart = spec.restart.unwrap_or_default();
-    let is_server = bulkhead_proto::restart::condition(&restart) == wire::RestartCondition::Any
-        || !spec.ports.is_empty()
-        || !spec.ingress.is_empty()
-        || spec.health.as_ref().is_some_and(|check| !check.none);
-    is_server && !restart.once && !bulkhead_proto::restart::has_job_mode(spec) && spec.schedule.is_none()
 }
 
 /// Returns the tasks to delete after a scale-down. Only slots (replica positions) above the replica count

@@ -7,7 +7,6 @@ use bulkhead_proto::wire::{self, DesiredState, Kind, TaskState};
 use bulkhead_raft::state::{ObjectKey, State};
 use sha2::{Digest as _, Sha256};
 
-use super::update;
 use crate::plan::AtomicChangeSet;
 use crate::queries;
 
@@ -61,28 +60,25 @@ pub(crate) fn new(
     }
 }
 
-/// Returns the field `resumes` of the task that replaces `old` with the same spec version.
-///
-/// A service that may be a migration does not resume while its update or deployment can still fail. A rejection fails it, and a
-/// retry could run the migration after the rollback.
-pub(super) fn successor_resumes(state: &State, old: &wire::Task) -> bool {
+/// Returns whether tasks can have the field `resumes`.
+pub(super) fn can_resume(state: &State) -> bool {
     let is_enabled =
         |cluster: &wire::Cluster| GatedFeature::ResumingTasks.is_enabled(cluster.feature_version);
-    let is_unproved = |service: &wire::Service| {
-        let is_latest = service.versions.last().map(|version| version.number) == Some(old.spec_version);
-        let can_fail = update::is_active(service) || service.fallible_revision().is_some();
-        is_latest
-            && can_fail
-            && !service
-                .spec(old.spec_version)
-                .is_some_and(update::is_evident_server)
-    };
-    let service = state.by_id::<wire::Service>(&old.service_id);
-    let has_started = old.state() >= TaskState::Starting && old.state() != TaskState::Rejected;
-    let was_restarted = old.status.as_ref().is_some_and(|status| status.restarts > 0);
-    let may_have_run = !old.node_id.is_empty() && (has_started || was_restarted);
     state.cluster().is_none_or(is_enabled)
-        && (old.resumes || (may_have_run && !service.is_some_and(is_unproved)))
+}
+
+/// Returns whether a later task resumes this one: it may have started, and has not exited by itself. A task that resumes another
+/// one passes that on unless it completes, because the other one may leave the history.
+pub(super) fn is_resumable(task: &wire::Task) -> bool {
+    let status = task.status.as_ref();
+    let was_interrupted = status.is_some_and(|status| status.interrupted || status.restarts > 0);
+    match task.state() {
+        TaskState::Complete => false,
+        TaskState::Failed | TaskState::Rejected => task.resumes || was_interrupted,
+        state => {
+            task.resumes || was_interrupted || (state >= TaskState::Starting && !task.node_id.is_empty())
+        }
+    }
 }
 
 /// Returns the changes that keep `kept` instead of its replacement `latest`, and make it the slot's latest task. Its

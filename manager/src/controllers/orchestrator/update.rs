@@ -28,7 +28,7 @@ pub(crate) use self::pace::{UpdatePace, has_slot_identity, is_health_conclusive,
 pub(crate) use self::progress::UpdateProgress;
 use self::progress::{SlotPhase, attempted_versions};
 use super::cron::DueCronRuns;
-use super::replicated::{Slots, can_overlap_when_moved};
+use super::replicated::Slots;
 use crate::queries::{feature_version, replica_tasks};
 use crate::workers::uptime::{self, ConfirmedUptimes, Uptimes};
 
@@ -401,18 +401,11 @@ pub(crate) fn delay_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64
 /// Returns whether `spec` is that of a server, unless another service waits for its completion. A service with a port, a route
 /// or a health check, even that of its image, is one unless it has a job mode or a schedule.
 ///
-/// A spec that does not say whether it has a job mode, as in release 0.1, is one only if that is [evident](is_evident_server).
+/// A spec that does not say whether it has a job mode, as in release 0.1, is one only if that is [evident](restart::is_evident_server).
 /// An update to it [must stay up](must_stay_up) all the same.
 pub(crate) fn is_server(state: &State, spec: &wire::ServiceSpec) -> bool {
     let has_mode = spec.restart.is_some_and(|policy| policy.is_job.is_some());
-    is_evident_server(spec) || (has_mode && may_be_server(state, spec))
-}
-
-/// Returns whether `spec` is that of a server even if its job mode is unknown. The check of its image does not show that, because a job
-/// often shares the image of a server.
-pub(crate) fn is_evident_server(spec: &wire::ServiceSpec) -> bool {
-    restart::condition(&spec.restart.unwrap_or_default()) == RestartCondition::Any
-        || can_overlap_when_moved(spec)
+    restart::is_evident_server(spec) || (has_mode && may_be_server(state, spec))
 }
 
 /// Returns whether `spec` has a job mode and no schedule, so that an update to it runs the job.

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::restart::can_overlap_when_moved;
 use bulkhead_proto::wire::{self, Kind};
 use bulkhead_raft::state::{ObjectKey, unchanged_since};
 
@@ -16,7 +17,6 @@ use super::ranking::NodeRanking;
 use super::reservations::{NodeIndex, UncommittedReservations};
 use super::volumes::{VolumeConstraint, VolumePlacements, has_volumes};
 use crate::controllers::groups;
-use crate::controllers::orchestrator::can_overlap_when_moved;
 use crate::controllers::orchestrator::outage::{TaskOnDownNode, is_pending_replacement};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::spec_of;

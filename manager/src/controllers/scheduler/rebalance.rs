@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_proto::restart::can_overlap_when_moved;
 use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task};
 use bulkhead_raft::state::{State, current_spec};
 
@@ -10,7 +11,6 @@ use super::cache::{SchedulerCache, id};
 use super::filter::{PlacementRequest, fits};
 use super::reservations::{NodeIndex, UncommittedReservations};
 use super::volumes::has_volumes;
-use crate::controllers::orchestrator::can_overlap_when_moved;
 
 /// Maximum number of tasks that one rebalancing plan moves.
 const MAX_MOVES: usize = 1_000;

@@ -3,6 +3,7 @@
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::SPREAD_EVICTION_REASON;
+use bulkhead_proto::restart::can_overlap_when_moved;
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
 use bulkhead_proto::{TaskId, limits};
 use bulkhead_raft::state::{State, StateObject as _};
@@ -11,7 +12,7 @@ use super::super::availability::{StopCause, closed_node, is_available, responsiv
 use super::super::enforcer::EvictionDecision;
 use super::super::restart::{self, RestartDecision};
 use super::super::{drain, outage, task, update};
-use super::{ReconcilePass, Slots, can_overlap_when_moved};
+use super::{ReconcilePass, Slots};
 use crate::plan::{AtomicChangeSet, written};
 use crate::workers::uptime::Uptimes;
 
@@ -72,7 +73,6 @@ impl ReconcilePass<'_> {
             step.unless_changed(*latest_task);
             step.create(wire::Task {
                 desired: desired.into(),
-                resumes: !renew && task::successor_resumes(self.state, latest_task),
                 ..self.next_attempt(latest_task, number)
             });
         } else if renew && task::is_over(latest_task) {
@@ -457,7 +457,6 @@ impl ReconcilePass<'_> {
         let mut versions = self.service.versions.iter();
         if versions.any(|version| version.number == terminated.spec_version) {
             next.spec_version = terminated.spec_version;
-            next.resumes = task::successor_resumes(self.state, terminated);
         }
         match restart::decide(terminated, self.spec) {
             RestartDecision::Refill => next.restarts = terminated.restarts,

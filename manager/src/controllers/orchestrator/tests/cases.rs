@@ -439,7 +439,7 @@ fn moving_a_service_without_a_restart_policy_starts_the_new_task_first_only_for_
         ..job.clone()
     };
     let overlaps =
-        [job, published, checked].map(|spec| crate::controllers::orchestrator::can_overlap_when_moved(&spec));
+        [job, published, checked].map(|spec| bulkhead_proto::restart::can_overlap_when_moved(&spec));
     assert_eq!(overlaps, [false, true, true]);
 }
 

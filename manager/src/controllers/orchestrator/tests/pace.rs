@@ -38,7 +38,7 @@ fn set_feature_version(cluster: &mut TestCluster, feature_version: u32) {
     });
 }
 
-fn running(feature_version: u32, spec: ServiceSpec) -> TestCluster {
+pub(super) fn running(feature_version: u32, spec: ServiceSpec) -> TestCluster {
     let mut cluster = TestCluster::with_service(3, spec);
     set_feature_version(&mut cluster, feature_version);
     cluster.run(10);

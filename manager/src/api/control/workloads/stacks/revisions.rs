@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::restart::is_evident_server;
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
     DeployStackRequest, Image, RevisionState, Service, ServiceSpec, StackChange, StackRevision, Task,
@@ -21,9 +22,7 @@ use crate::api::control::workloads::node_requirements::with_replicas;
 use crate::api::control::workloads::services::mark_rollback;
 use crate::controllers::orchestrator::deployment::{end_monitoring, with_deferred_settings};
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
-use crate::controllers::orchestrator::update::{
-    is_awaited, is_evident_server, is_one_time_job, is_server, must_stay_up,
-};
+use crate::controllers::orchestrator::update::{is_awaited, is_one_time_job, is_server, must_stay_up};
 use crate::health::replica::Replica;
 use crate::images::{ImageRegistry, parse_digest};
 use crate::queries::{claims, feature_version, port_claims, replica_tasks};
