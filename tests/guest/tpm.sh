@@ -109,6 +109,16 @@ phase_tpm() {
     boot_with_tpm second
     expect_unlocked "the manager unlocks itself with the new TPM and a rotated unlock key"
     expect_worker "the worker returns with the new TPM"
+
+    # Without a reboot, the proxy keeps running and holds the worker's port.
+    on -n server1 tpm2_clear
+    restart_unit bulkhead-worker server1
+    wait_for "the worker reports that it cannot open its key" rejoin_command
+    output=$(on -n server1 bulkhead doctor 2>&1) && fail "doctor accepts a worker that cannot open its key: $output"
+    [[ $output == *"--for-node server1"* && $output != *"cannot listen"* ]] || fail "doctor gives the wrong advice: $output"
+    wait_for "the worker has joined again" on -n server1 "$(rejoin_command)"
+    wait_for "the worker is ready" on server1 bulkhead health --socket /var/lib/bulkhead-worker/worker/worker.sock
+    expect_worker "doctor reports a worker whose TPM was cleared while it ran, and the worker joins again"
     purge_package server1
     boot_with_tpm
 }

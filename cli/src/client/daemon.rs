@@ -83,6 +83,15 @@ impl DaemonKind {
             .filter(|status| !status.cluster_id.is_empty())
     }
 
+    /// Returns the daemon's status if it is running and has the key of a node, even one that it cannot use.
+    pub(crate) async fn status_with_key(self) -> Option<LocalStatus> {
+        // A worker that cannot open its sealed key, or is a rejected clone, knows only its name.
+        self.status().await.ok().filter(|status| {
+            !status.cluster_id.is_empty()
+                || (status.phase() == Phase::Uninitialized && !status.name.is_empty())
+        })
+    }
+
     /// Enables and starts the daemon's systemd unit, and returns the first status that the daemon reports.
     pub(crate) async fn start(self) -> Result<LocalStatus, CliError> {
         self.systemctl("enable").await?;

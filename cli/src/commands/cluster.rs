@@ -359,12 +359,7 @@ async fn leave(force: bool, app: &mut CliInvocation<'_>) -> Result<(), CliError>
         }
         // The worker leaves first, because it may need the local manager to notify the cluster.
         for daemon in [DaemonKind::Worker, DaemonKind::Manager] {
-            // A worker that cannot open its sealed key knows only its name.
-            let has_key = daemon.status().await.is_ok_and(|status| {
-                !status.cluster_id.is_empty()
-                    || (status.phase() == Phase::Uninitialized && !status.name.is_empty())
-            });
-            if has_key {
+            if daemon.status_with_key().await.is_some() {
                 daemons.push(daemon.connect());
             }
         }

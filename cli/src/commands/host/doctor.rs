@@ -121,7 +121,7 @@ pub(crate) async fn run(options: DoctorArgs, app: &mut CliInvocation<'_>) -> Res
     let mut managers = token.map(|(_, hints)| hints.managers).unwrap_or_default();
     let (mut joined, mut daemons) = (Vec::new(), Vec::new());
     for daemon in DaemonKind::ALL {
-        if let Some(status) = daemon.membership().await {
+        if let Some(status) = daemon.status_with_key().await {
             joined.push(daemon);
             daemons.push(check_daemon(daemon, &status));
             managers.extend(status.managers);
@@ -203,12 +203,10 @@ async fn check_host(daemons: &[DaemonKind], manager_port: u16) -> Vec<HostCheckR
     }
     for &daemon in daemons {
         findings.push(check_data_directory(daemon.data_directory()));
-        // A daemon that is joining or has joined holds its port itself.
-        let phase = daemon
-            .status()
-            .await
-            .map_or(Phase::Uninitialized, |status| status.phase());
-        if phase == Phase::Uninitialized {
+        // A daemon that is joining or has joined holds its port itself. So does the proxy of a worker that cannot use its key.
+        let holds_port =
+            |status: LocalStatus| status.phase() != Phase::Uninitialized || !status.name.is_empty();
+        if !daemon.status().await.is_ok_and(holds_port) {
             findings.push(check_port(if daemon == DaemonKind::Manager {
                 manager_port
             } else {
