@@ -117,20 +117,24 @@ impl<'a> ObservedService<'a> {
         let counts = format!("{running} of {desired} replicas run");
         let severity = if running == 0 { Critical } else { Warning };
         let mut conditions = Vec::new();
+        let command_for = |task: &Task| match task.state() {
+            TaskState::Rejected => format!("service ps {name}"), // it has no log
+            _ => format!("service logs {name}"),
+        };
         let began_at = |found: &CrashLoop<'_>| found.since_ms(self.service, self.spec);
         if let Some(first) = states.crash_loops.iter().min_by_key(|found| began_at(found)) {
             let summary = format!("service {name} is in a crash loop, and {counts}");
             let condition = Condition::new(Code::ServiceCrashLooping, severity, summary)
                 .since(began_at(first))
                 .because(&self.describe(first.last));
-            conditions.push(condition.suggest(&format!("service logs {name}")));
+            conditions.push(condition.suggest(&command_for(first.last)));
         }
         if let Some(first) = states.failed.iter().min_by_key(|task| updated_at(**task)) {
             let summary = format!("service {name} has failed and is not restarted, so {counts}");
             let condition = Condition::new(Code::ServiceFailed, severity, summary)
                 .since(updated_at(*first))
                 .because(&self.describe(first));
-            conditions.push(condition.suggest(&format!("service logs {name}")));
+            conditions.push(condition.suggest(&command_for(first)));
         }
         conditions.extend(self.unschedulable(&states.unschedulable, severity));
         conditions.extend(self.global_without_nodes());

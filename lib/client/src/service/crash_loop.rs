@@ -65,14 +65,20 @@ fn reason(failing: &FailingReplica, last: &ListItem) -> String {
         times => format!(" {times} times"),
     };
     let (title, node, reason) = (task::title(last), on_node(last), task::reason(last));
-    format!("{title} exited{times}, most recently{node}: {reason}")
+    let outcome = if has_state(last, TaskState::Rejected) {
+        "failed to start"
+    } else {
+        "exited"
+    };
+    format!("{title} {outcome}{times}, most recently{node}: {reason}")
+}
+
+fn has_state(item: &ListItem, state: TaskState) -> bool {
+    item.of::<Task>().is_some_and(|task| task.state() == state)
 }
 
 fn help(failing: &FailingReplica, last: &ListItem, service: &str) -> String {
-    let succeeded = last
-        .of::<Task>()
-        .is_some_and(|task| task.state() == TaskState::Complete);
-    let next = match (failing.will_restart, succeeded) {
+    let next = match (failing.will_restart, has_state(last, TaskState::Complete)) {
         (true, true) => {
             "if the task is meant to exit, set 'deploy.mode: replicated-job', or create the service with '--mode job'"
         }
@@ -85,6 +91,9 @@ fn help(failing: &FailingReplica, last: &ListItem, service: &str) -> String {
             "the task will not be restarted: deploy a fix, or run it again with 'bulkhead service restart'"
         }
     };
+    if has_state(last, TaskState::Rejected) {
+        return next.to_owned(); // it has no log
+    }
     format!("'bulkhead service logs {service}' shows its full log; {next}")
 }
 
@@ -157,6 +166,20 @@ mod tests {
         let advice = help(&FailingReplica::default(), &ListItem::default(), "migrate");
         assert!(advice.contains("deploy a fix"), "{advice}");
         assert!(!advice.contains("restart: always"), "{advice}");
+    }
+
+    #[test]
+    fn rejected_task_has_neither_an_exit_nor_a_log() {
+        let mut task = Task::default();
+        task.status.get_or_insert_default().set_state(TaskState::Rejected);
+        let last = ListItem {
+            object: Some(task.into_object()),
+            ..Default::default()
+        };
+        let failing = FailingReplica::default();
+        let (cause, advice) = (reason(&failing, &last), help(&failing, &last, "web"));
+        assert!(cause.contains("failed to start"), "{cause}");
+        assert!(!advice.contains("service logs"), "{advice}");
     }
 
     #[test]

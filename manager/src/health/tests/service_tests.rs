@@ -24,6 +24,20 @@ fn service_that_crash_loops_at_zero_of_one_is_critical_and_has_a_cause_and_a_com
 }
 
 #[test]
+fn condition_of_a_rejected_task_does_not_suggest_its_log() {
+    let mut cluster = Observation::healthy();
+    cluster.service("web", 1, |spec| {
+        spec.restart
+            .get_or_insert_default()
+            .set_condition(RestartCondition::None);
+    });
+    cluster
+        .task("web", 1, wire::TaskState::Rejected)
+        .expect(&[("ServiceFailed", Critical)]);
+    assert_eq!(cluster.conditions()[0].command, "bulkhead service ps web");
+}
+
+#[test]
 fn crash_loop_ends_once_a_task_outlives_its_predecessors() {
     for (run_ms, recovery_ms) in [(SECOND_MS, 30 * SECOND_MS), (2 * MINUTE_MS, 4 * MINUTE_MS)] {
         let mut cluster = Observation::healthy();
