@@ -116,6 +116,9 @@ phase_tpm() {
     wait_for "the worker reports that it cannot open its key" rejoin_command
     output=$(on -n server1 bulkhead doctor 2>&1) && fail "doctor accepts a worker that cannot open its key: $output"
     [[ $output == *"--for-node server1"* && $output != *"cannot listen"* ]] || fail "doctor gives the wrong advice: $output"
+    on -n server1 'bulkhead join "$(bulkhead cluster join-token create --role worker --for-node server1 --ttl 1s; sleep 2)"' 2>/dev/null &&
+        fail "an expired token was accepted"
+    on -n server1 systemctl is-enabled --quiet bulkhead-worker || fail "a failed join has disabled the worker"
     wait_for "the worker has joined again" on -n server1 "$(rejoin_command)"
     wait_for "the worker is ready" on server1 bulkhead health --socket /var/lib/bulkhead-worker/worker/worker.sock
     expect_worker "doctor reports a worker whose TPM was cleared while it ran, and the worker joins again"

@@ -161,6 +161,11 @@ impl DaemonKind {
     }
 }
 
+/// Returns whether a daemon only waits for its first `init` or `join`. A worker that cannot use its key waits too, but has a name.
+pub(crate) fn is_unused(status: &LocalStatus) -> bool {
+    status.phase() == Phase::Uninitialized && status.name.is_empty()
+}
+
 /// Requests a daemon's status over its local socket.
 pub(crate) async fn local_status(daemon: &ApiConnection) -> Result<LocalStatus, CliError> {
     status_within(daemon, STATUS_TIMEOUT).await

@@ -12,7 +12,7 @@ use bulkhead_identity::tls;
 use bulkhead_launcher_protocol::restic::find_restic;
 use bulkhead_os_protocol::system::ALLOWLIST_PATH;
 use bulkhead_proto::limits::{MAX_CLOCK_SKEW, REPLICATION_PORT};
-use bulkhead_proto::wire::{LocalStatus, Phase};
+use bulkhead_proto::wire::LocalStatus;
 use clap::Args;
 use futures::future::join_all;
 use rustix::fs::{statfs, statvfs};
@@ -21,7 +21,7 @@ use tokio::process::Command;
 
 use super::setup;
 use crate::app::CliInvocation;
-use crate::client::daemon::DaemonKind;
+use crate::client::daemon::{DaemonKind, is_unused};
 use crate::commands::node;
 use crate::error::{CliError, Code};
 use crate::output::{lines, text};
@@ -204,9 +204,7 @@ async fn check_host(daemons: &[DaemonKind], manager_port: u16) -> Vec<HostCheckR
     for &daemon in daemons {
         findings.push(check_data_directory(daemon.data_directory()));
         // A daemon that is joining or has joined holds its port itself. So does the proxy of a worker that cannot use its key.
-        let holds_port =
-            |status: LocalStatus| status.phase() != Phase::Uninitialized || !status.name.is_empty();
-        if !daemon.status().await.is_ok_and(holds_port) {
+        if daemon.status().await.ok().as_ref().is_none_or(is_unused) {
             findings.push(check_port(if daemon == DaemonKind::Manager {
                 manager_port
             } else {

@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 use super::{address, doctor, ssh};
 use crate::app::CliInvocation;
 use crate::client::addresses::RepeatedJoin;
-use crate::client::daemon::{DaemonKind, READY_TIMEOUT};
+use crate::client::daemon::{DaemonKind, READY_TIMEOUT, is_unused};
 use crate::client::{addresses, join};
 use crate::commands::cluster::join_token::CreateJoinTokenArgs;
 use crate::commands::cluster::{self, ManagerAddressArgs, join_token, read_join_token};
@@ -591,11 +591,7 @@ async fn enroll(
     let result = joined.await.map(drop);
     if result.is_ok() {
         progress.set(daemon.name(), "joined");
-    } else if daemon
-        .status()
-        .await
-        .is_ok_and(|status| status.phase() == Phase::Uninitialized)
-    {
+    } else if daemon.status().await.is_ok_and(|status| is_unused(&status)) {
         // The join's error matters more, and a unit that stays enabled only waits on its socket.
         let _ = daemon.stop().await;
     }
